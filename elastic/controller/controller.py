@@ -41,6 +41,7 @@ from everstep.elastic.controller.job import JobInputs, LoopReport
 from everstep.elastic.controller.loops import create_job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
+from everstep.elastic.controller.refused_checkpoints import refuse_checkpoint
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.controller.updates import NO_STAGING, Staging
@@ -522,7 +523,7 @@ class Controller:
             case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped():
                 return job.tiers.record(note, now) + job.clean_after(note)
             case CheckpointRefused():
-                return job.refuse_checkpoint(note, now)
+                return refuse_checkpoint(job, note, now)
             case UpdateChecked():
                 return job.updates.record_check(note)
             case Anomaly():

@@ -15,7 +15,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import itemgetter
 
-from everstep.elastic.checkpoint.manifest import INITIAL
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
@@ -46,21 +45,19 @@ from everstep.elastic.controller.scaling import Scaling, planned_size
 from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
 from everstep.elastic.controller.stalls import Stalls
+from everstep.elastic.controller.start import Start
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.sizes import range_of, size_problem
-from everstep.elastic.protocol.journal.checkpoints import CheckpointUnreadableEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StalledEntry
-from everstep.elastic.protocol.journal.job import LateStartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, PlanEntry, RunningEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
-    CheckpointRefused,
     ConnectionLost,
     DeviceNotice,
     Failed,
@@ -79,13 +76,12 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.classify import NodeGone, classify
 from everstep.health.events import DeviceId, Severity
-from everstep.health.formatting import duration
 
 Check = Callable[[float], list[Effect]]
 """A function of the time that acts if something is due."""
@@ -140,14 +136,15 @@ class Job(ABC):
 
         # The way from one plan to the next.
         self.phases = Phases()
-        self.start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
-        self.quiescence = Quiescence((), now, self.start_seconds)
+        start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
+        self.pending_reruns = PendingReruns(shape, plan)
+        self._start = Start(self.members, self.pending_reruns, start_seconds)
+        self.quiescence = Quiescence((), now, start_seconds)
         self.adoption = Adoption(())
         self._announced: Quiesce | None = None
         """The newest announcement, until its plan is made."""
         self._short_since: float | None = None
         """The time at which the next plan began to wait for missing workers or nodes."""
-        self._needs_spares = False
         self._update_generation = 0
         """The generation that was announced to try an update."""
         self.ran = 0
@@ -167,8 +164,7 @@ class Job(ABC):
         self.stalls = Stalls()
         self.slow_user_code = SlowUserCode(limits)
         self.anomalies = Anomalies(inputs.reruns)
-        self.pending_reruns = PendingReruns(shape, plan)
-        self._reads = ReadRetries(inputs.checkpoints.timeout_seconds)
+        self.read_retries = ReadRetries(inputs.checkpoints.timeout_seconds)
 
     def _track_saves(self, saves: Saves, inputs: JobInputs, now: float) -> None:
         """Set up the checkpoint tiers, with `saves` for the shared location."""
@@ -372,71 +368,17 @@ class Job(ABC):
 
     # The start.
 
-    def _can_start(self) -> bool:
-        """Return whether the job has everything that it needs to start training.
-
-        The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
-        suspected of computing wrong results, it also waits for the spares. If a GPU will never get
-        a worker, a ready spare takes its place.
-        """
-        if self.members.may_grow:
-            has_workers = self.members.complete and not self.pending_reruns.devices
-        else:
-            has_workers = self._staying() >= len(self.members.preferred)
-        return has_workers and self.saves.is_listed and not self._awaits_spares()
-
-    def _awaits_spares(self) -> bool:
-        """Return whether spares are still starting, and NVLink domains make the job need them."""
-        members = self.members
-        if not members.may_grow and all(agent.ready for agent in members.agents.values()):
-            return False
-        # The answer takes long in a large job, and each ready worker raises the question again.
-        self._needs_spares = self._needs_spares or self.planner.needs_spares(members.preferred)
-        return self._needs_spares
-
     def start_without_late_workers(self, now: float) -> list[Effect]:
-        """Start or halt a job whose preferred (non-spare) GPUs were not all ready in time.
-
-        The job starts if spares replace all missing GPUs, or if it may start with fewer workers. A
-        job with a checkpoint resumes with the workers that it has.
-        """
-        if not self.saves.is_listed:
-            return self.halt(
-                f"{self.saves.location_fails}; the job cannot start, because it may have to "
-                "resume from a checkpoint there",
-                now,
-            )
-        missing = ", ".join(map(str, self.members.missing())) or "spare GPUs"
-        waited = duration(self.start_seconds)
-        late = f"workers on {missing} were not ready {waited} after the start"
-        staying = self._staying()
-        there = f"{staying} of the {len(self.members.preferred)} required workers"
-        if self.members.complete:
-            remedy = "the job starts without them"
-        elif staying >= len(self.members.preferred):
-            remedy = "spares replace them"
-        elif staying and self.tiers.newest() not in (None, INITIAL):
-            remedy = f"the job resumes with {there}"
-        elif staying and self.shape.start_seconds is not None:
-            remedy = f"the job starts with {there}"
-        else:
-            remedy = "see their logs, or raise cluster.start_timeout_seconds"
-            if self.shape.start_seconds is None:
-                remedy = (
-                    "see their logs, raise health.spawn_timeout_seconds, or set "
-                    "cluster.start_timeout_seconds to start with fewer"
-                )
-            return self.halt(f"{late}, and only {there} were ready; {remedy}", now)
-        return [LateStartEntry(reason=f"{late}; {remedy}"), *self.plan_now(now)]
+        """Start or halt a job whose workers were not all ready in time."""
+        verdict = self._start.without_late_workers(self.shape, self.saves, self.tiers)
+        if isinstance(verdict, NoPlan):
+            return self.halt(verdict.reason, now)
+        return [verdict, *self.plan_now(now)]
 
     def await_first_agent(self, now: float) -> None:
         """Extend the job's startup timeout for as long as no node's agent has registered."""
         if not self.plans and not self.members.has_agent:
-            self.quiescence.extend(now, self.start_seconds)
-
-    def _staying(self) -> int:
-        """Return the number of ready workers whose nodes are not draining."""
-        return len(self.members.workers().keys() - self.members.leaving())
+            self.quiescence.extend(now, self._start.seconds)
 
     def begin_after(self, generation: int) -> None:
         """Continue the plan numbering of an earlier run, whose last plan was `generation`."""
@@ -610,7 +552,7 @@ class Job(ABC):
     def plan_if_quiesced(self, now: float) -> list[Effect]:
         """Make the next plan if all workers have stopped and reported."""
         if not self.plans:
-            is_due = self._can_start()
+            is_due = self._start.is_due(self.planner, self.saves)
         else:
             is_due = not self.quiescence.awaited and not self._awaits_nodes(now)
         return self.plan_now(now) if is_due and not self._awaits_storage(now) else []
@@ -636,7 +578,7 @@ class Job(ABC):
 
     def _awaits_storage(self, now: float) -> bool:
         """Return whether the next plan is delayed, because the last one could not read storage."""
-        return self.ending is None and not self._reads.is_due(now)
+        return self.ending is None and not self.read_retries.is_due(now)
 
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
@@ -730,7 +672,7 @@ class Job(ABC):
         """Record that all workers train under `plan`."""
         self.ran, self.running_since = plan.generation, at
         self.failures.forget_first()
-        self._reads.reset()
+        self.read_retries.reset()
         # Freeing so many answers takes time, so it is done now and not in a recovery.
         self.quiescence = Quiescence((), 0.0, 0.0)
         result: list[Effect] = [RunningEntry(generation=plan.generation)]
@@ -823,44 +765,6 @@ class Job(ABC):
         return self.updates.checked if is_clean else None
 
     # Checkpoints.
-
-    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Roll back to an older checkpoint if one is damaged, or retry one that is unreadable.
-
-        The error does not count as a failure of the worker's GPU.
-        """
-        if self.attempts.may_be_garbage(refused):
-            return []
-        result: list[Effect] = self.tiers.exclude(refused)
-        if refused.generation != self.generation or self._announced is not None:
-            # Another worker has reported this, or another generation is already announced.
-            return result
-        self.recoveries.forget_fruitless()
-        if not refused.is_damaged:
-            return self._read_again(refused, now)
-        self._reads.reset()
-        cause = f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
-        return result + self.announce(cause, True, now)
-
-    def _read_again(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Begin another attempt at an unreadable checkpoint, or halt if the time for that is up."""
-        if not (seconds := self._reads.record_failure(now)):
-            return self.halt(
-                f"the checkpoint could not be read for {duration(self._reads.seconds)} "
-                f"(checkpoint.timeout_seconds), last by {refused.member.device}: {refused.reason}; "
-                "it is kept, so start the job again when the storage works",
-                now,
-            )
-        entry = CheckpointUnreadableEntry(
-            step=refused.checkpoint.step,
-            generation=refused.generation,
-            member=str(refused.member),
-            reason=refused.reason,
-            seconds=round(seconds, 3),
-        )
-        # Time limits these attempts, so they do not count toward health.max_recoveries.
-        self.recoveries.first_generation += 1
-        return [entry, *self.announce("the checkpoint could not be read", True, now)]
 
     def save_if_due(self, now: float) -> list[Effect]:
         """Request a save that is due by time or must be retried, and abandon a late save."""

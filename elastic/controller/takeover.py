@@ -32,6 +32,7 @@ from everstep.elastic.controller.journal_entries import (
     plan_entries,
 )
 from everstep.elastic.controller.phases import Transition
+from everstep.elastic.controller.refused_checkpoints import refuse_checkpoint
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointRefusedEntry
@@ -385,7 +386,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
         return result + _announce_lost(job, lost, now)
     for status in current:
         if status.refused is not None and status.refused.generation == job.generation:
-            return result + job.refuse_checkpoint(status.refused, now)
+            return result + refuse_checkpoint(job, status.refused, now)
         if status.anomaly is not None and status.anomaly.generation == job.generation:
             result += job.record_anomaly(status.anomaly, now)
             if job.phases.is_interrupted:

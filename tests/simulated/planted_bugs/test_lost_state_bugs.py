@@ -13,12 +13,12 @@ from violations import first_violation
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.controller.attempts import Attempts
-from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.job import MegatronJob
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.quiescence import Quiescence
+from everstep.elastic.controller.refused_checkpoints import refuse_checkpoint
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.term import Term
@@ -89,12 +89,11 @@ def test_a_leader_that_knows_only_reported_checkpoints_is_found(monkeypatch):
 
 
 def test_a_read_error_that_counts_as_damage_is_found(monkeypatch):
-    refuse = Job.refuse_checkpoint
-
     def as_damaged(job, refused, now):
-        return refuse(job, structs.replace(refused, is_damaged=True), now)
+        return refuse_checkpoint(job, structs.replace(refused, is_damaged=True), now)
 
-    monkeypatch.setattr(Job, "refuse_checkpoint", as_damaged)
+    for caller in "controller", "takeover":
+        monkeypatch.setattr(f"everstep.elastic.controller.{caller}.refuse_checkpoint", as_damaged)
     assert "was intact in a" in violation()
 
 

@@ -1,0 +1,84 @@
+"""Decides when a job has enough workers for its first plan. This module is pure."""
+
+from __future__ import annotations
+
+from everstep.elastic.checkpoint.manifest import INITIAL
+from everstep.elastic.controller.membership import Membership
+from everstep.elastic.controller.pending_reruns import PendingReruns
+from everstep.elastic.controller.saves import Saves
+from everstep.elastic.controller.tiers import Tiers
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.planner import Planner
+from everstep.elastic.protocol.journal.job import LateStartEntry
+from everstep.elastic.protocol.plan import NoPlan
+from everstep.health.formatting import duration
+
+
+class Start:
+    """The wait for a job's first workers, which lasts up to `seconds`."""
+
+    def __init__(self, members: Membership, pending_reruns: PendingReruns, seconds: float) -> None:
+        self._members, self._pending_reruns, self.seconds = members, pending_reruns, seconds
+        self._needs_spares = False
+
+    def is_due(self, planner: Planner, saves: Saves) -> bool:
+        """Return whether the job has everything that it needs to start training.
+
+        The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
+        suspected of computing wrong results, it also waits for the spares. If a GPU will never get
+        a worker, a ready spare takes its place.
+        """
+        if self._members.may_grow:
+            has_workers = self._members.complete and not self._pending_reruns.devices
+        else:
+            has_workers = self._staying() >= len(self._members.preferred)
+        return has_workers and saves.is_listed and not self._awaits_spares(planner)
+
+    def _awaits_spares(self, planner: Planner) -> bool:
+        """Return whether spares are still starting, and NVLink domains make the job need them."""
+        members = self._members
+        if not members.may_grow and all(agent.ready for agent in members.agents.values()):
+            return False
+        # The answer takes long in a large job, and each ready worker raises the question again.
+        self._needs_spares = self._needs_spares or planner.needs_spares(members.preferred)
+        return self._needs_spares
+
+    def without_late_workers(
+        self, shape: JobShape, saves: Saves, tiers: Tiers
+    ) -> LateStartEntry | NoPlan:
+        """Decide whether to start a job whose non-spare GPUs were not all ready in time.
+
+        The job starts if spares replace all missing GPUs, or if it may start with fewer workers. A
+        job with a checkpoint resumes with the workers that it has.
+        """
+        if not saves.is_listed:
+            return NoPlan(
+                f"{saves.location_fails}; the job cannot start, because it may have to "
+                "resume from a checkpoint there"
+            )
+        missing = ", ".join(map(str, self._members.missing())) or "spare GPUs"
+        waited = duration(self.seconds)
+        late = f"workers on {missing} were not ready {waited} after the start"
+        staying = self._staying()
+        there = f"{staying} of the {len(self._members.preferred)} required workers"
+        if self._members.complete:
+            remedy = "the job starts without them"
+        elif staying >= len(self._members.preferred):
+            remedy = "spares replace them"
+        elif staying and tiers.newest() not in (None, INITIAL):
+            remedy = f"the job resumes with {there}"
+        elif staying and shape.start_seconds is not None:
+            remedy = f"the job starts with {there}"
+        else:
+            remedy = "see their logs, or raise cluster.start_timeout_seconds"
+            if shape.start_seconds is None:
+                remedy = (
+                    "see their logs, raise health.spawn_timeout_seconds, or set "
+                    "cluster.start_timeout_seconds to start with fewer"
+                )
+            return NoPlan(f"{late}, and only {there} were ready; {remedy}")
+        return LateStartEntry(reason=f"{late}; {remedy}")
+
+    def _staying(self) -> int:
+        """Return the number of ready workers whose nodes are not draining."""
+        return len(self._members.workers().keys() - self._members.leaving())
