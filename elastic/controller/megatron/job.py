@@ -46,7 +46,7 @@ from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.ranks_kept import RanksKept
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.replacements import Replacements
-from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSaves
+from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.script_errors import ScriptErrors
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
@@ -60,16 +60,13 @@ from everstep.elastic.planning.megatron.planner import (
     MegatronPlanner,
     Restart,
     State,
-    fallback_for,
     plan_restart,
 )
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.journal.checkpoints import (
-    NoSnapshotsEntry,
     SnapshotDamagedEntry,
-    SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -100,7 +97,6 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
-from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import FaultKind
@@ -345,15 +341,10 @@ class MegatronJob(Job):
         """
         self.saves.recall(journaled)
         self._pauses.recall(journaled)
-        self._states.corrupt = CorruptSteps(journaled)
+        self._states.recall(journaled)
         self._errors.recall(journaled, self.plans.keys())
         if not self.plans:
             return []
-        for written in journaled.of(SnapshotWrittenEntry):
-            if written.step >= self._rules.first_step:
-                self._states.writes.written.add(SnapshotId(written.generation, written.step))
-        if any(entry.generation >= min(self.plans) for entry in journaled.of(NoSnapshotsEntry)):
-            self._states.snapshots_are_on = False
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         self._require_memory()
         result = self._refusal.recall(self.plans, statuses, journaled)
@@ -568,7 +559,7 @@ class MegatronJob(Job):
             return result + order
         if self.ending is not None and self._save_fails_again:
             return result + self._end.by_writing(state, self.attempts.describe(), now)
-        restart, situation = self._restart(state), self.situation(now)
+        restart, situation = self._states.restart_from(state), self.situation(now)
         if self.ending is None:
             situation = self._terminations.without_them(situation)
         chosen_from, plan = self._in_place.warmest(situation, restart, now)
@@ -595,14 +586,6 @@ class MegatronJob(Job):
         snapshots = self.plan.snapshots if self.plan else None
         return bool(snapshots and snapshots.saves_first and self.attempts.repeated)
 
-    def _restart(self, state: State) -> Restart:
-        has_run = bool(self.plans) and self.ran == max(self.plans)
-        redone = has_run and self._announced is not None and self._announced.urgent
-        committed, is_ending = self.committed, self.ending is not None
-        older = (it for it in self._states.loadable() if it.step <= state.step)
-        fallback = fallback_for(state, older, committed)
-        return Restart(state, committed, self.members.agents, redone, is_ending, fallback)
-
     def _with_check(self, plan: Plan, state: State, situation: Situation, now: float) -> Plan:
         """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
         self._checks.follow_command(self.updates.applied)
@@ -612,15 +595,10 @@ class MegatronJob(Job):
         if self.ending or self._next_trial or is_suspect:
             check = self._checks.without_repeat(plan, is_trial=self._next_trial is not None)
             return self._checks.hand_to(plan, check)
-        check, loaded = self._checks.choose(
-            plan,
-            state,
-            self._states.loadable(),
-            self.committed,
-            has_warm_spare=self._in_place.has_warm_spare(plan),
-        )
+        has_warm_spare = self._in_place.has_warm_spare(plan)
+        check, loaded = self._states.to_check(plan, state, has_warm_spare=has_warm_spare)
         if loaded != state:
-            earlier = plan_restart(self.shape, situation, self._restart(loaded))
+            earlier = plan_restart(self.shape, situation, self._states.restart_from(loaded))
             assert isinstance(earlier, Plan), "the layout does not depend on the state"
             plan = self._in_place.add_to_plan(earlier, now)
         return self._checks.hand_to(plan, check)
@@ -677,7 +655,9 @@ class MegatronJob(Job):
                 break
             if self._has_loaded and len(error.devices) == 1:
                 self._errors.suspect(error)
-                plan = plan_restart(self.shape, self.situation(now), self._restart(state))
+                plan = plan_restart(
+                    self.shape, self.situation(now), self._states.restart_from(state)
+                )
                 # Without a plan the job waits for devices, and is judged again when they come.
                 if isinstance(plan, NoPlan) or all(
                     member.device not in error.devices for member in plan.members

@@ -1,4 +1,4 @@
-"""The training states that new ranks on Megatron's loop could load. This module is pure.
+"""Chooses the training state from which ranks on Megatron's loop resume. This module is pure.
 
 The ranks load the latest of these states:
 
@@ -9,6 +9,9 @@ The ranks load the latest of these states:
 If none of these exists, the script's own flags decide what is loaded, but a run that has saved
 never returns to its initial weights. The agents keep the loaded snapshot until the new ranks have
 committed a new one. If that snapshot has no backup copies, they also keep the one before it.
+
+Two things lead to an earlier state: a `rollback`, which rules out a step and all later ones, and a
+recovery that must repeat a step (`to_check`).
 """
 
 from __future__ import annotations
@@ -24,12 +27,22 @@ from everstep.elastic.controller.megatron.saves import CorruptSteps, MegatronSav
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.tiers import NO_NEW_START
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.planner import State, newest_state, states_in_memory
-from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry, SnapshotIntervalEntry
+from everstep.elastic.planning.megatron.planner import (
+    Restart,
+    State,
+    fallback_for,
+    newest_state,
+    states_in_memory,
+)
+from everstep.elastic.protocol.journal.checkpoints import (
+    NoSnapshotsEntry,
+    SnapshotIntervalEntry,
+    SnapshotWrittenEntry,
+)
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import SnapshotInterval
-from everstep.elastic.protocol.plan import NoPlan
-from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 
 
@@ -86,6 +99,17 @@ class MegatronStates:
         )
         return [entry] if is_news else []
 
+    def recall(self, journaled: Journaled) -> None:
+        """Restore what earlier leaders knew about corrupt steps and snapshots."""
+        self.corrupt = CorruptSteps(journaled)
+        if not (plans := self._job.plans):
+            return
+        for written in journaled.of(SnapshotWrittenEntry):
+            if written.step >= self._rules.first_step:
+                self.writes.written.add(SnapshotId(written.generation, written.step))
+        if any(entry.generation >= min(plans) for entry in journaled.of(NoSnapshotsEntry)):
+            self.snapshots_are_on = False
+
     def loadable(self) -> list[State]:
         """Return all snapshots and checkpoints that new ranks could load."""
         job = self._job
@@ -130,6 +154,24 @@ class MegatronStates:
         if newest >= rules.first_step and not self._saves.is_on:
             return NoPlan(f"{lost}, and there are no checkpoints, because the script has no --save")
         return State(rules.first_step - 1)
+
+    def to_check(
+        self, plan: Plan, state: State, *, has_warm_spare: bool
+    ) -> tuple[Check | None, State]:
+        """Return the check that `plan` needs, and the state to load for it instead of `state`."""
+        return self._checks.choose(
+            plan, state, self.loadable(), self.committed, has_warm_spare=has_warm_spare
+        )
+
+    def restart_from(self, state: State) -> Restart:
+        """Return the planner's input for loading `state`, with an older one to fall back on."""
+        job = self._job
+        has_run = bool(job.plans) and job.ran == max(job.plans)
+        redone = has_run and job.announced is not None and job.announced.urgent
+        committed, is_ending = self.committed, job.ending is not None
+        older = (it for it in self.loadable() if it.step <= state.step)
+        fallback = fallback_for(state, older, committed)
+        return Restart(state, committed, job.members.agents, redone, is_ending, fallback)
 
     def is_saved(self, state: State | None) -> bool:
         """Return whether the --save directory has a state at least as recent as `state`.

@@ -8,7 +8,7 @@ import pytest
 from megatron_world import MegatronWorld
 from violations import first_violation
 
-from everstep.elastic.controller.megatron import job as megatron_job
+from everstep.elastic.controller.megatron import states as megatron_states
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.snapshots.commits import Commits
 
@@ -36,7 +36,7 @@ def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyP
 
 
 def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:
-    monkeypatch.setattr(megatron_job, "fallback_for", lambda *_: None)
+    monkeypatch.setattr(megatron_states, "fallback_for", lambda *_: None)
     assert "was committed, and is lost" in first_violation(610, world=MegatronWorld)[0]
 
 
