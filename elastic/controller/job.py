@@ -423,7 +423,7 @@ class Job(ABC):
             generation=max(self.plans, default=0),
         )
 
-    def _close_attempt(self, step: int) -> list[Effect]:
+    def close_attempt(self, step: int) -> list[Effect]:
         """Judge the latest plan, unless the job is about to run another size or command anyway."""
         plan = self.plan
         if (

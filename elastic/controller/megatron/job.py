@@ -8,19 +8,17 @@ This loop adds the following to the phases that every `Job` has:
 - **A new plan stops all ranks**, so the job first waits for workers that are starting
   (`replacements`). It grows only if that is worth the pause (`pauses`), or was requested.
 - **Healthy ranks keep their processes** if they can (`in_place`), and spares warm up (`warm_ups`).
-- **With too few GPUs**, the agents write the snapshot to disk. The job waits for GPUs for
-  cluster.return_timeout_seconds, and then ends. It can resume from that snapshot.
+- **With too few GPUs**, the job writes its snapshot to disk and waits for more (`shortage`).
 - **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
 - **A replica that lost a GPU** may continue at a reduced TP degree without optimizer state, as a
   *guest*. Its speed is measured (`guest_calibration`). There are no guests when the ranks restart
   only to save a checkpoint, or to rerun a step on other GPUs.
-- **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them, after
-  `GUEST_ATTEMPTS` plans in a row without a committed step, or before the job would halt for a
-  repeated error. No GPU is blamed, and replicas that lost a GPU are then dropped.
+- **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them.
+  Replicas that lost a GPU are then dropped.
 - **The first recovery of each kind repeats a step**, and must give its result (`recovery_checks`).
-- **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`). One that
-  runs out all the same is not used again until the job's next start, and neither is a smaller one.
-  Other errors that repeat halt the job (`attempts`, `script_errors`).
+- **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`).
+- **Failures that repeat** rule out guests, a layout or a GPU, or end the job (`repeated_failures`).
+- **A wrong result** leads to a rerun, a rollback or a halt (`wrong_results`).
 - **The command may change** while the job runs (`command_updates`).
 - **The script ends the job** (`ending`).
 """
@@ -32,7 +30,6 @@ from collections.abc import Collection, Iterable, Sequence
 
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.attempts import may_be_software
-from everstep.elastic.controller.draining import let_go
 from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
@@ -45,13 +42,16 @@ from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
 from everstep.elastic.controller.megatron.pauses import Pauses
 from everstep.elastic.controller.megatron.ranks_kept import RanksKept
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
+from everstep.elastic.controller.megatron.repeated_failures import RepeatedFailures
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.script_errors import ScriptErrors
+from everstep.elastic.controller.megatron.shortage import Shortage
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.megatron.warm_ups import WarmUps
+from everstep.elastic.controller.megatron.wrong_results import WrongResults
 from everstep.elastic.controller.same_error import ErrorKind
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import with_command
@@ -64,14 +64,13 @@ from everstep.elastic.planning.megatron.planner import (
 )
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotDamagedEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
-from everstep.elastic.protocol.journal.training import StepsCorruptEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     ConnectionLost,
@@ -95,18 +94,14 @@ from everstep.elastic.protocol.messages import (
     WarmedUp,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import FaultKind
-from everstep.health.formatting import counted, duration
 from everstep.health.hangs import Cause
 
-GUEST_ATTEMPTS = 3
-"""The number of plans in a row with reduced-TP guests that may fail before committing a step."""
 HURRY = "the snapshot may have to be written at once"
-RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
 
 
 class MegatronJob(Job):
@@ -134,16 +129,17 @@ class MegatronJob(Job):
         self._terminations = Terminations(self, self._states)
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
+        self._repeats = RepeatedFailures(self, self._states, self._errors, self._refusal, self._end)
+        self._results = WrongResults(self, self._states, self._end)
+        self._shortage = Shortage(self, self._states, self._terminations, self._end)
         self._calibration = GuestCalibration(self)
         self._memory = MemoryReadings(self)
         self._pauses = Pauses(self)
         self._in_place = InPlace(self, self._pauses, self._why_new_processes)
         self._warm_ups = WarmUps(self, self._in_place)
         self._kept: RanksKept | None = None
-        self._has_loaded = any(plan.resume_step > rules.first_step for plan in self.plans.values())
         self._restart_for: str | None = None
         """The reason why the latest plan's ranks have stopped, if no worker failed."""
-        self._pending_rerun_is_open = False
 
     @property
     def committed(self) -> int:
@@ -265,7 +261,7 @@ class MegatronJob(Job):
     def record_phase(self, done: PhaseDone) -> list[Effect]:
         """Record that a rank finished a phase of its startup."""
         if done.phase is not RecoveryPhase.REBUILD and not self._is_guest(done.member):
-            self._has_loaded = True
+            self._repeats.has_loaded = True
         if self._kept is not None:
             self._kept.record(done)
         return super().record_phase(done)
@@ -295,35 +291,9 @@ class MegatronJob(Job):
         if not result or anomaly.generation != max(self.plans):
             return result
         cause = f"{describe(anomaly)}: {anomaly.reason}"
-        if anomaly.remedy is Remedy.REDO:
-            # After a transient error, the same GPUs rerun the step.
-            suspects = anomaly.suspects if anomaly.is_open else ()
-            self.pending_reruns.open = PendingRerun(
-                anomaly.step, anomaly.kind, suspects, has_moved=False
-            )
+        if anomaly.remedy in (Remedy.REDO, Remedy.ROLLBACK):
             self._restart_for = cause
-        elif anomaly.remedy is Remedy.ROLLBACK:
-            self._states.rollback, self._restart_for = (anomaly.sound_before, cause), cause
-            # Megatron's tracker may name a checkpoint of these steps, which no start may load.
-            result.append(
-                StepsCorruptEntry(
-                    generation=anomaly.generation, step=anomaly.sound_before, last_step=anomaly.step
-                )
-            )
-            if not self.anomalies.may_roll_back(anomaly.step):
-                settings = self.anomalies.settings
-                self._end.begin(
-                    "halted",
-                    f"{cause}, after {settings.max_rollbacks} rollbacks within "
-                    f"{settings.rollback_window_steps} steps; the weights were last known to be "
-                    f"intact after iteration {anomaly.sound_before}, and the next start loads no "
-                    "later checkpoint; raise rerun.max_rollbacks to continue",
-                )
-        elif anomaly.remedy is Remedy.HALT:
-            self._states.rollback = anomaly.step, cause
-            is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
-            outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
-            self._end.begin(outcome, cause)
+        result += self._results.remedy(anomaly, cause)
         return result + self._cut_pause_short(now)
 
     def _cut_pause_short(self, now: float) -> list[Effect]:
@@ -346,13 +316,13 @@ class MegatronJob(Job):
         if not self.plans:
             return []
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
-        self._require_memory()
+        self._repeats.require_memory()
         result = self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
             if not self._is_guest(status.member):
                 self._memory.record(status.memory)
             if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
-                self._has_loaded = True
+                self._repeats.has_loaded = True
             if not self.saves.is_discarded(status.committed_in, status.committed):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
             if status.finalized is not None:
@@ -362,10 +332,7 @@ class MegatronJob(Job):
                     result += self.record_report(note, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
-        pending_rerun = self.plans[max(self.plans)].pending_rerun
-        self._pending_rerun_is_open = (
-            pending_rerun is not None and self.committed < pending_rerun.step
-        )
+        self._results.recall()
         return result
 
     def complete_if_done(self, now: float) -> list[Effect]:
@@ -385,21 +352,8 @@ class MegatronJob(Job):
         plan = self.plan
         if plan is None or self.committed < plan.resume_step:
             return []
-        if (
-            self._pending_rerun_is_open
-            and plan.pending_rerun
-            and self.committed >= plan.pending_rerun.step
-        ):
-            # Suspects that were not fenced in the meantime may rejoin the job.
-            self._pending_rerun_is_open = False
-            self.members.changes += 1
-        result: list[Effect] = []
-        for device, error in self._errors.take_confirmed_suspects(self.committed):
-            member = self.members.workers().get(device)
-            if member is not None and member not in self.placed:
-                evidence = f"{error}; the step succeeded once its rank had moved to another GPU"
-                result.append(Send(Fence(member, FaultKind.PROCESS_EXIT, evidence)))
-        return result
+        self._results.readmit_suspects()
+        return self._repeats.fence_confirmed_suspects()
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Start a recovery from a deadlock, and report the ranks that caused it as hung.
@@ -440,7 +394,7 @@ class MegatronJob(Job):
             return "an update changes the command"
         if self.attempts.expects_repeat or self._errors.raised_in(latest):
             return "only new processes can show whether the error repeats"
-        if self.pending_reruns.open or self._pending_rerun_is_open:
+        if self._results.awaits_rerun:
             return "a step with a suspect result is rerun"
         if not self._states.snapshots_are_on:
             return "the job takes no snapshots"
@@ -470,26 +424,15 @@ class MegatronJob(Job):
 
     def situation(self, now: float) -> Situation:
         """Return the planner's input, with the suspected GPUs and the reasons against guests."""
-        situation, plan = self.attempts.avoiding(super().situation(now)), self.plan
-        pending_rerun = plan.pending_rerun if plan and self._pending_rerun_is_open else None
-        under_test = (
-            {member.device for member in pending_rerun.suspects}
-            if pending_rerun and pending_rerun.has_moved
-            else set()
-        )
-        leaving = situation.leaving | under_test
-        is_rerun_pending = self.pending_reruns.devices or (
-            pending_rerun and (pending_rerun.suspects or pending_rerun.has_moved)
-        )
+        situation = self._results.restricting(self.attempts.avoiding(super().situation(now)))
         # A GPU on which the script raised an exception leaves only if a spare replaces it.
-        suspects = self._errors.suspects - leaving
+        suspects = self._errors.suspects - situation.leaving
         situation = dataclasses.replace(
             situation,
-            leaving=leaving | suspects,
-            degraded=(situation.degraded - under_test) | suspects,
+            leaving=situation.leaving | suspects,
+            degraded=situation.degraded | suspects,
             rollback=self._states.why_back,
             guests_refused=self._refusal.reason,
-            guests_paused=RERUN_PENDING if is_rerun_pending else "",
         )
         return self._checks.restricting(situation)
 
@@ -548,9 +491,12 @@ class MegatronJob(Job):
                 self._end.begin("halted", self.failures.with_first_failure(state.reason))
             return result + self._end.finish(None)
         result += self.updates.record_commit(state.step)
-        result += self._judge_errors(state, now) + self._judge_recoveries()
+        result += self._repeats.judge_errors(state, now)
+        if not self._falls_back:
+            result += self._repeats.judge_recoveries()
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
-        result += self._judge_attempt(state)
+        if not (self._in_place.is_attempt or self._falls_back):
+            result += self._repeats.judge_attempt(state)
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
@@ -578,7 +524,10 @@ class MegatronJob(Job):
             return result + self._end.store(now) + self._publish_restart(plan, now)
         if self.ending is not None:
             return result + self._end.by_writing(state, plan.reason, now)
-        return result + self._await_devices(state, plan.reason, now)
+        if not self.plans:
+            may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
+            return result if may_start else result + self.halt(plan.reason, now)
+        return result + self._shortage.wait(state, plan.reason, now)
 
     @property
     def _save_fails_again(self) -> bool:
@@ -589,9 +538,7 @@ class MegatronJob(Job):
     def _with_check(self, plan: Plan, state: State, situation: Situation, now: float) -> Plan:
         """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
         self._checks.follow_command(self.updates.applied)
-        is_suspect = (
-            self.pending_reruns.open or self._pending_rerun_is_open or self._states.rollback
-        )
+        is_suspect = self._results.awaits_rerun or self._states.rollback
         if self.ending or self._next_trial or is_suspect:
             check = self._checks.without_repeat(plan, is_trial=self._next_trial is not None)
             return self._checks.hand_to(plan, check)
@@ -608,18 +555,12 @@ class MegatronJob(Job):
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
         plan, result = self._in_place.close(plan, now)
-        pending_rerun = before.pending_rerun if before and self._pending_rerun_is_open else None
-        if (
-            self.pending_reruns.open is None
-            and pending_rerun is not None
-            and pending_rerun.step >= plan.resume_step
-        ):
-            self.pending_reruns.open = pending_rerun
-        self._pending_rerun_is_open = self.pending_reruns.open is not None
+        self._results.carry_over(plan)
         result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
         self._warm_ups.record_plan(plan)
+        self._shortage.record_plan()
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)
@@ -640,119 +581,6 @@ class MegatronJob(Job):
 
     def _restored_entry(self, plan: Plan) -> JournalEntry:
         return restored_entry(plan)
-
-    def _judge_errors(self, state: State, now: float) -> list[Effect]:
-        """Halt the job if the training script has raised the same error twice at one step.
-
-        The job retries instead if a spare can replace the only GPU that had the error, if disabling
-        reduced TP may help, or if the number of replicas has just changed.
-        """
-        is_resized = self.plan is not None and self.plan.full_replicas != self.shape.full_replicas
-        if self.ending is not None or is_resized:
-            return []
-        for error in self._errors.raised_in(max(self.plans, default=0)):
-            if len(error.generations) < 2:
-                break
-            if self._has_loaded and len(error.devices) == 1:
-                self._errors.suspect(error)
-                plan = plan_restart(
-                    self.shape, self.situation(now), self._states.restart_from(state)
-                )
-                # Without a plan the job waits for devices, and is judged again when they come.
-                if isinstance(plan, NoPlan) or all(
-                    member.device not in error.devices for member in plan.members
-                ):
-                    continue
-            if all(self.plans[number].guests for number in error.generations & self.plans.keys()):
-                return self._refuse_guests(f"while the job had guests, {error}")
-            self._end.begin("halted", str(error))
-            break
-        return []
-
-    def _judge_attempt(self, state: State) -> list[Effect]:
-        """Rule out the latest plan's layout, if it may be the cause of an error that repeats."""
-        if self._in_place.is_attempt or self._falls_back:
-            return []
-        attempts = self.attempts
-        result = self._close_attempt(max(state.step, self.committed) + 1)
-        if attempts.repeated and all(attempt.had_guests for attempt in attempts.repeated):
-            result += self._refuse_guests(f"while the job had guests, {attempts.describe()}")
-            attempts.acquit()
-        elif attempts.repeated and all(
-            attempt.kind == ErrorKind.MEMORY and attempt.missing_gpus
-            for attempt in attempts.repeated
-        ):
-            if self._has_guests:
-                result += self._refuse_guests(attempts.describe())
-            attempts.acquit()
-        self._require_memory()
-        return result
-
-    def _require_memory(self) -> None:
-        """Keep the job larger than every layout that ran out of memory.
-
-        With fewer replicas still, each GPU would hold at least as much. A size is given up only
-        once it has failed with the script's own microbatch group, which keeps fewer activations.
-        """
-        if self.attempts.has_unfit_group:
-            self.shape = self.shape.with_megatron(keeps_microbatch_group=True)
-        shape, rules = self.shape, rules_of(self.shape)
-        for unfit in self.attempts.unfit():
-            replicas = unfit.gpus // (shape.tensor * shape.stages)
-            if replicas >= rules.fewest_replicas:
-                why = f"it ran out of memory on {counted(unfit.gpus, 'GPU')} ({unfit.error})"
-                rules = dataclasses.replace(rules, fewest_replicas=replicas + 1, why_not_fewer=why)
-                self.shape = dataclasses.replace(shape, megatron=rules)
-
-    def _judge_recoveries(self) -> list[Effect]:
-        """Disable reduced TP if several restarts in a row with it have committed no step.
-
-        This happens, for example, if a reduced-TP replica always hangs.
-        """
-        attempts = min(GUEST_ATTEMPTS, self.limits.max_fruitless_recoveries)
-        newest = [self.plans[number] for number in sorted(self.plans)[-attempts:]]
-        if (
-            self._falls_back
-            or self.recoveries.fruitless < attempts
-            or not all(plan.guests for plan in newest)
-        ):
-            return []
-        return self._refuse_guests(f"{attempts} generations in a row with guests committed no step")
-
-    def _refuse_guests(self, reason: str) -> list[Effect]:
-        self.recoveries.forget_fruitless()
-        return self._refusal.refuse(max(self.plans), reason)
-
-    def _await_devices(self, state: State, reason: str, now: float) -> list[Effect]:
-        """Write the snapshot to disk and wait for more GPUs, because too few are left to train."""
-        if not self.plans:
-            may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
-            return [] if may_start else self.halt(reason, now)
-        leaving = self._terminations
-        if leaving.nodes and self.shape.return_seconds is None:
-            self._end.begin("interrupted", f"{leaving.reason}: {reason}", leaving.deadline(now))
-            return self._end.store(now)
-        seconds = self.shape.return_seconds or self.limits.spawn_timeout_seconds
-        result: list[Effect] = []
-        if self._short_since is None:
-            self._short_since = now
-            result.append(WaitingForDevicesEntry(step=state.step, reason=reason, seconds=seconds))
-        result += self._states.write(state, now)
-        if self._states.is_unsaved(state):
-            if self._states.writes.is_under_way or self._states.writes.will_retry(state, now):
-                return result
-        elif leaving.nodes:
-            # Their successors, such as the pods of a StatefulSet, start only once they are gone.
-            for agent in self.members.draining:
-                result += let_go(self, agent)
-        if now < self._short_since + seconds:
-            return result
-        reason = self.failures.with_first_failure(
-            f"{reason}, and no GPUs arrived within {duration(seconds)}"
-        )
-        is_saved = self._states.is_saved(state)
-        self._end.begin("interrupted" if is_saved else "halted", reason)
-        return result + self._end.finish(state, self._states.writes.problem if not is_saved else "")
 
     # Changes while the job trains.
 

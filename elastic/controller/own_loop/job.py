@@ -273,7 +273,7 @@ class OwnLoopJob(Job):
     def plan_now(self, now: float) -> list[Effect]:
         """Judge the latest plan's failure, and then make a new plan, wait or halt."""
         steps = self.quiescence.answers.committed.values()
-        entries = self._close_attempt(max((self.commits.newest, *steps)) + 1)
+        entries = self.close_attempt(max((self.commits.newest, *steps)) + 1)
         return entries + self._plan_or_wait(now)
 
     def _plan_or_wait(self, now: float) -> list[Effect]:

@@ -13,7 +13,7 @@ from violations import first_violation
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
 from everstep.elastic.controller.attempts import Attempts
-from everstep.elastic.controller.megatron.job import MegatronJob
+from everstep.elastic.controller.megatron.repeated_failures import RepeatedFailures
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.megatron.terminations import Terminations
@@ -140,7 +140,7 @@ def test_a_snapshot_write_that_is_not_retried_is_found(monkeypatch):
 
 
 def test_forgetting_the_layout_that_ran_out_of_memory_is_found(monkeypatch):
-    monkeypatch.setattr(MegatronJob, "_require_memory", lambda _: None)
+    monkeypatch.setattr(RepeatedFailures, "require_memory", lambda _: None)
     assert "fails a third time for the same reason" in violation()
 
 
