@@ -512,6 +512,8 @@ class Controller:
     def _record_report(self, note: object, now: float) -> list[Effect]:
         """Pass a report to the part of the job that it concerns."""
         job = self._job
+        if job.attempts.may_be_garbage(note):
+            return []
         match note:
             case UserCodeSlow():
                 # This worker cannot stop until its code returns, nor can ranks that await it.

@@ -16,8 +16,6 @@ def refuse_checkpoint(job: Job, refused: CheckpointRefused, now: float) -> list[
 
     The error does not count as a failure of the worker's GPU.
     """
-    if job.attempts.may_be_garbage(refused):
-        return []
     result: list[Effect] = job.tiers.exclude(refused)
     if refused.generation != job.generation or job.is_announced:
         # Another worker has reported this, or another generation is already announced.

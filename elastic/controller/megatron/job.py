@@ -174,8 +174,6 @@ class MegatronJob(Job):
 
     def record_report(self, note: LoopReport, now: float) -> list[Effect]:
         """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
-        if self.attempts.may_be_garbage(note):
-            return []
         is_current = getattr(note, "generation", None) == max(self.plans, default=0)
         match note:
             case ScriptEnded() if is_current:
@@ -282,8 +280,6 @@ class MegatronJob(Job):
         `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
         has begun, because a recovery restarts all ranks and none would report the result again.
         """
-        if self.attempts.may_be_garbage(anomaly):
-            return []
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
             return []
