@@ -31,9 +31,24 @@ def submit(slurm, job, *options, without=""):
 
 def ends(slurm, job, number):
     """State, exit code and restarts, once nothing of the job runs."""
-    until(lambda: slurm.job(number)["JobState"] not in ("RUNNING", "COMPLETING"), job.logs)
+
+    def outcome():
+        # Slurm also shows passing states, such as SIGNALING while it delivers the notice.
+        found = slurm.job(number)
+        if found["JobState"] in (
+            "PENDING",
+            "COMPLETED",
+            "FAILED",
+            "CANCELLED",
+            "NODE_FAIL",
+            "TIMEOUT",
+        ):
+            return tuple(found[name] for name in ("JobState", "ExitCode", "Restarts"))
+        return None
+
+    until(outcome, job.logs)
     until(lambda: not slurm.tasks(0, 1, 2), lambda: slurm.tasks(0, 1, 2))
-    return tuple(slurm.job(number)[name] for name in ("JobState", "ExitCode", "Restarts"))
+    return until(outcome, job.logs)
 
 
 def start_again(slurm, number):
