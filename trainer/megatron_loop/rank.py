@@ -16,7 +16,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
@@ -194,7 +194,7 @@ class Rank:
             self._interrupt()
             keeper.stop(quiesce)
 
-        with self._runs.lasting() if self._watch is None else nullcontext():
+        with self._first_setup():
             keeper.begin(assignment)
         self._on_interruption(assignment, stop)
 
@@ -224,7 +224,7 @@ class Rank:
         from everstep.trainer.megatron_loop.watch import Watch
 
         if self._watch is None:
-            with self._runs.lasting():
+            with self._first_setup():
                 is_first = self._visible_index is None
                 index = _local_rank() if self._visible_index is None else self._visible_index
                 if isinstance(order, Assignment):
@@ -239,6 +239,13 @@ class Rank:
             hooks.attach(self._data)
             full = order.config.parallel.tensor
             self._runs.use_degree(order.degree if isinstance(order, Assignment) else full)
+
+    def _first_setup(self) -> AbstractContextManager[None]:
+        """Keep a block's changes if the script may be running, as it is when it imports Megatron.
+
+        A warm spare sets up between two runs, and the other ranks would wait for the comparison.
+        """
+        return self._runs.lasting() if self._visible_index is None else nullcontext()
 
     def _listen(self) -> None:
         """Start to read the agent's messages, which have waited in the socket until now."""

@@ -9,6 +9,8 @@ import ast
 import linecache
 import re
 from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from types import CodeType
 from typing import Any, Final
 
 STOCK_ENTRY: Final = re.compile(
@@ -23,11 +25,15 @@ _DERIVED_FROM: Final = {"args", "iteration", "int", "float", "str", "getattr"}
 
 def source_of(function: Any) -> list[ast.AST]:
     """Return the nodes of the statement that defines a function, or none if it has no source."""
-    if (code := getattr(function, "__code__", None)) is None:
-        return []
+    code = getattr(function, "__code__", None)
+    return [] if code is None else [*_parsed(code, code.co_filename)]
+
+
+@lru_cache
+def _parsed(code: CodeType, file: str) -> list[ast.AST]:
     # `inspect.getsource` would take a tenth of a second of every recovery.
     last = max(end or 0 for _, end, _, _ in code.co_positions())
-    lines = linecache.getlines(code.co_filename)[code.co_firstlineno - 1 :]
+    lines = linecache.getlines(file)[code.co_firstlineno - 1 :]
     length = last - code.co_firstlineno + 1
     while length < len(lines) and lines[length].lstrip().startswith((")", "]", "}")):
         length += 1
@@ -99,14 +105,28 @@ def _literal(entries: ast.AST) -> Iterator[tuple[str, ast.AST]]:
 
 
 def _reachable(source: list[ast.AST], flags: Mapping[str, Any]) -> Iterator[ast.AST]:
-    """Yield all nodes, except those that need a flag which the job does not have."""
+    """Yield the nodes that may name a key, unless they need a flag which the job does not have."""
     nodes = list(source)
     while nodes:
         yield (node := nodes.pop())
         if isinstance(node, ast.If) and _is_off(node.test, flags):
             nodes += node.orelse
         else:
-            nodes += ast.iter_child_nodes(node)
+            nodes += _relevant_parts(node)
+
+
+@lru_cache(maxsize=10_000)
+def _relevant_parts(node: ast.AST) -> list[ast.AST]:
+    """Return the nearest nodes below one that matter. Every recovery walks the same code again."""
+    found, below = list[ast.AST](), [*ast.iter_child_nodes(node)]
+    while below:
+        if isinstance(
+            part := below.pop(), ast.If | ast.Assign | ast.Call | ast.Return | ast.Constant
+        ):
+            found.append(part)
+        else:
+            below += ast.iter_child_nodes(part)
+    return found
 
 
 def _is_off(test: ast.AST, flags: Mapping[str, Any]) -> bool:

@@ -93,7 +93,9 @@ class MegatronLoads:
             with self._guard():
                 return self._load(call)
         # A script's wrapper may call the function by its other name, and must still run.
-        is_wrapper = checkpointing.load_checkpoint in origins.callees(training.load_checkpoint)
+        inner, outer = checkpointing.load_checkpoint, training.load_checkpoint
+        are_alike = getattr(inner, "__wrapped__", inner) is getattr(outer, "__wrapped__", outer)
+        is_wrapper = not are_alike and inner in origins.callees(outer)
         return call() if is_wrapper else self.load_directly(call)
 
     def load_directly(self, call: Call) -> Any:

@@ -7,6 +7,7 @@ from typing import Any, Final, NoReturn
 
 import torch
 
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.errors import Interrupted
@@ -48,6 +49,8 @@ class SingleStep:
 
     def train_step(self, call: Call) -> NoReturn:
         call()
+        # A rank reads Megatron's source after its first step, and keeps what it has parsed.
+        audit.why_not_by_code(library.current().arguments())
         torch.cuda.synchronize()
         raise Interrupted
 
