@@ -22,7 +22,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 import psutil
@@ -78,6 +78,10 @@ from everstep.trainer.megatron_loop.worlds import host_store
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import snapshot
+
+STANDBY_DELAY_SECONDS: Final = 3.0
+"""The time for which a failed worker's successor imports nothing, unless a plan needs it. If a
+spare has taken its rank, the imports would only compete with that recovery."""
 
 
 class _CheckedGpu(NamedTuple):
@@ -135,7 +139,8 @@ class Supervisor:
         # Otherwise the title erases /proc/PID/environ, which identifies the job of this process.
         os.environ.setdefault("SPT_NOENV", "1")
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
-        self._fork_standby()
+        is_recovering = spec.member.incarnation > 1 and self._config.megatron.may_stay
+        standby_at = time.monotonic() + is_recovering * STANDBY_DELAY_SECONDS
         self._send(Ready(spec.member, accelerator, defect, fabric))
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
@@ -143,6 +148,8 @@ class Supervisor:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
                 self._check_store()
+                if now >= standby_at and self._rank is None:
+                    self._fork_standby()
                 if self._rank is None or not (self._is_running and self._is_rank_beating):
                     self._send(WorkerHeartbeat(self._log.heartbeat(now)))
                 else:

@@ -76,7 +76,8 @@ class WarmUps:
         job = self._job
         if self._joins_at is not None and now >= self._joins_at:
             self._reconsider_growth()
-        if not job.has_trained or self._in_place.why_not(now):
+        # A recovery that repeats a step for its check is not over until the one after that.
+        if not job.has_trained or self._is_checking() or self._in_place.why_not(now):
             return []
         available = job.generation, job.members.changes, job.quarantine.held(now)
         if available == self._considered:
@@ -101,6 +102,13 @@ class WarmUps:
             self._joins_at = now + self._seconds
         self._is_holding = now < self._joins_at
         return self._is_holding
+
+    def _is_checking(self) -> bool:
+        plan = self._job.plan
+        assert plan is not None and plan.snapshots is not None
+        return (
+            plan.snapshots.check is not None and self._job.step_in_flight() <= plan.resume_step + 1
+        )
 
     def _due(self, members: Iterable[Member], now: float) -> set[Member]:
         idle = set(members) - self._job.placed - self._warm - self._cold
