@@ -78,6 +78,7 @@ from everstep.elastic.protocol.messages import (
     Ready,
     RecoveryChecked,
     RemoveOld,
+    RollbackRequested,
     SaveFailed,
     SaveRequested,
     SaveSkipped,
@@ -367,7 +368,7 @@ class AgentMachine:
                 return []
             case AgentRecord() | Failed() | NodeAlive() | NodeReport() | UpdateRequested():
                 return []
-            case ScaleRequested() | ScaleState() | LeaderAlive():
+            case ScaleRequested() | ScaleState() | LeaderAlive() | RollbackRequested():
                 return []
         assert_never(event)
 

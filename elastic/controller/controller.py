@@ -79,6 +79,7 @@ from everstep.elastic.protocol.messages import (
     NodeReport,
     PhaseDone,
     ProbeChanged,
+    RollbackRequested,
     SaveFailed,
     SaveSkipped,
     ScaleRequested,
@@ -456,6 +457,10 @@ class Controller:
         """Record the requested size of the job, or the reason why that size is impossible."""
         return self._job.record_scale_request(event)
 
+    def _rollback_requested(self, event: RollbackRequested, now: float) -> list[Effect]:
+        """Record a request to return to an earlier step."""
+        return self._job.record_rollback_request(event)
+
     def _heal_requested(self, event: HealRequested, now: float) -> list[Effect]:
         """Record that an injected fault is over."""
         return [FaultHealedEntry(fault=event.fault)]
@@ -560,6 +565,7 @@ _WHILE_LIVE: _Handlers = {
     DrainRequested: Controller._drain_requested,
     ScaleRequested: Controller._scale_requested,
     UpdateRequested: Controller._update_requested,
+    RollbackRequested: Controller._rollback_requested,
     HealRequested: Controller._heal_requested,
 }
 

@@ -56,6 +56,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StalledEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, PlanEntry, RunningEntry
+from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     ConnectionLost,
@@ -64,6 +65,7 @@ from everstep.elastic.protocol.messages import (
     PhaseDone,
     Quiesce,
     RecoveryPhase,
+    RollbackRequested,
     SaveFailed,
     SaveReport,
     SaveRequested,
@@ -264,6 +266,11 @@ class Job(ABC):
     def record_report(self, note: LoopReport, now: float) -> list[Effect]:
         """Record a report about the user's script or a snapshot."""
         return []
+
+    def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
+        """Accept or refuse a request from `everstep rollback`."""
+        reason = "only a job on Megatron's loop rolls back on request"
+        return [RollbackRefusedEntry(request=request.id, reason=reason)]
 
     def after_reports(self) -> list[Effect]:
         """Return the effects that must precede those of the reports that a node has just sent."""

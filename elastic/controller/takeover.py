@@ -55,6 +55,7 @@ from everstep.elastic.protocol.messages import (
     PhaseDone,
     Quiesce,
     RecoveryPhase,
+    RollbackRequested,
     SaveRequested,
     ScaleRequested,
     ScaleState,
@@ -114,6 +115,7 @@ class JobSnapshot:
     scale: ScaleState | None = None
     scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
+    rollback_requests: tuple[RollbackRequested, ...] = ()
 
     @property
     def generation(self) -> int:
@@ -177,6 +179,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         finalizes={finalize.tier: finalize for finalize in every(Finalize)},
         scale=next(iter(every(ScaleState)), None),
         scale_requested=next(iter(every(ScaleRequested)), None),
+        rollback_requests=tuple(sorted(every(RollbackRequested), key=lambda request: request.id)),
         update_requests=tuple(sorted(every(UpdateRequested), key=lambda request: request.id)),
     )
 
@@ -293,6 +296,8 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         result += job.tiers[Tier.LOCAL].record_local_checkpoints(record.parts)
     job.resume_ending(recorded.save_requests.get(Tier.SHARED))
     result += job.recall(recorded.statuses.values(), event.journaled, now)
+    for rollback in recorded.rollback_requests:
+        result += job.record_rollback_request(rollback)
     if recorded.generation:
         result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
     result += job.scaling.take_over(recorded.scale, job.shape, now)

@@ -137,7 +137,8 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     sources: tuple[CheckpointSource, ...] = ()
     """The node disks that have the checkpoint's shards. Empty if it is in checkpoint.location."""
     left_out: tuple[Range, ...] = ()
-    """The indices of the global batches that training skips (`elastic.protocol.data_order`)."""
+    """The indices of the global batches that training skips (`elastic.protocol.data_order`). On
+    Megatron's loop, a skipped batch uses up its step, as with --iterations-to-skip."""
     pending_rerun: PendingRerun | None = msgspec.field(default=None, name="doubt")
     """The step with a suspicious result that must be rerun under this plan. It is usually the
     first."""
@@ -160,6 +161,10 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def rolls_back(self) -> bool:
         """Whether the job rolls back to a checkpoint or to its start, and repeats steps."""
         return self.action is Action.RESTORE
+
+    def skips(self, step: int) -> bool:
+        """Return whether Megatron's loop skips the iteration of `step`."""
+        return any(part.start <= step < part.stop for part in self.left_out)
 
     def decision_fields(self) -> dict[str, Any]:
         """Return the fields of `Decision` by name."""

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
+from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
 from everstep.elastic.protocol.updates import Update
 
@@ -129,6 +130,11 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)
     """The host:port of the rendezvous store of each node that has ranks, if these may stay. They
     compare there what they have launched in each communicator."""
+    rollbacks: tuple[RollbackEntry, ...] = ()
+    """The job's recent rollbacks and skipped batches, oldest first."""
+    abandoned: int = 0
+    """The last iteration that a rollback has abandoned, or 0 once the job has trained since. The
+    first rank moves what was saved between the loaded state and that iteration aside."""
 
     @property
     def digested(self) -> tuple[object, ...]:

@@ -54,6 +54,8 @@ class Saves:
         """What the save of the step `_failed` has left."""
         self._deadline: float | None = None
         self._folder = SaveFolder(assignment.config.checkpoint.location)
+        self.spike_since: Callable[[], int | None] = lambda: None
+        """Returns the first step of a loss spike that is not over, if there is one."""
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
         hooks.attach(SaveErrors(self._agree, self._record_failure, writing, retained))

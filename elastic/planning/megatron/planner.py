@@ -327,6 +327,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         alternatives=choice.alternatives,
         reason="; ".join((*changes, *_guests(shape, choice), resumption, _batch(shape, choice))),
         checkpoint=state.checkpoint,
+        left_out=situation.left_out,
         snapshots=snapshots,
     )
 

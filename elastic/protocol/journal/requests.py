@@ -1,4 +1,4 @@
-"""Journal entries about requests to update, scale or drain a running job."""
+"""Journal entries about requests to update, scale, roll back or drain a running job."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -153,6 +153,17 @@ class ScaledEntry(JournalEntry, frozen=True, kw_only=True, tag="scaled"):
     """The number of replicas that the job has reached."""
     free: Sequence[int]
     """The nodes that the job does not need at this size."""
+
+
+class RollbackRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback_refused"):
+    """The job rejected a request of `everstep rollback`, and keeps its state."""
+
+    identified_by = ("request",)
+
+    request: str
+    """The identifier of the request."""
+    reason: str
+    """The reason why the request was rejected."""
 
 
 class DrainRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="drain_requested"):

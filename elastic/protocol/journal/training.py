@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.ntp.layout.ranges import Range
 
 
 class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
@@ -71,20 +72,37 @@ class RunsComparedEntry(JournalEntry, frozen=True, kw_only=True, tag="runs_compa
 
 
 class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
-    """The job rolls back to a checkpoint, and skips the data that caused a numerical fault."""
+    """The job returns to an earlier state and skips data, after an anomaly or on request."""
+
+    identified_by = ("generation", "step", "data", "request")
 
     generation: int
-    """The recovery generation in which the numerical fault occurred."""
+    """The recovery generation that the rollback ends."""
     step: int
-    """The step that had the numerical fault."""
-    data: tuple[int, int]
-    """The indices of the first and the last global batch that are skipped."""
+    """The step that had the numerical fault, or that a request interrupted."""
+    data: tuple[int, int] | None
+    """The indices of the first and the last global batch that are skipped, or null if none is. On
+    Megatron's loop, each index is one less than the number of its iteration."""
     resume_step: int
     """The step at which training resumes."""
+    more_data: tuple[tuple[int, int], ...] = ()
+    """Further ranges like `data`, if a request had several."""
+    request: str = ""
+    """The identifier of the `everstep rollback` request, or an empty string."""
+    only_skips: bool = False
+    """Whether the job only skips the batch of `step`, which does not count as a rollback."""
+    reason: str = ""
+    """On Megatron's loop, the reason for the rollback."""
+
+    @property
+    def skipped(self) -> tuple[Range, ...]:
+        """All global batches that this rollback skips."""
+        ranges = filter(None, (self.data, *self.more_data))
+        return tuple(Range(first, last + 1) for first, last in ranges)
 
 
 class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corrupt"):
-    """A rollback discarded steps as corrupt.
+    """A rollback abandoned steps, because of corrupt weights, a loss spike or a request.
 
     everstep never loads a checkpoint of these steps, even if Megatron's tracker file names one.
     """
@@ -92,11 +110,11 @@ class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corr
     identified_by = ("generation", "step", "last_step")
 
     generation: int
-    """The recovery generation in which the corruption was found."""
+    """The recovery generation that the rollback ends."""
     step: int
-    """The first corrupt step."""
+    """The first abandoned step."""
     last_step: int
-    """The last corrupt step."""
+    """The last abandoned step."""
 
 
 class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_error"):

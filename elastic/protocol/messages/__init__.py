@@ -57,6 +57,7 @@ from everstep.elastic.protocol.messages.requests import (
     DrainRequested,
     DrainSource,
     HealRequested,
+    RollbackRequested,
     ScaleRequested,
     StopRequested,
 )
@@ -144,6 +145,7 @@ __all__ = [
     "RemoveOld",
     "Reported",
     "Requested",
+    "RollbackRequested",
     "SaveFailed",
     "SaveReport",
     "SaveRequested",
@@ -229,7 +231,14 @@ Order = (
 """The messages that the controller writes."""
 Reported = AgentRecord | Failed | ComponentFault | NodeAlive | NodeReport | NodeProgress
 """The reports that the controller reads, and from which the run's files are written."""
-Requested = StopRequested | DrainRequested | ScaleRequested | UpdateRequested | HealRequested
+Requested = (
+    StopRequested
+    | DrainRequested
+    | ScaleRequested
+    | UpdateRequested
+    | HealRequested
+    | RollbackRequested
+)
 """The requests that users and other processes send to the controller."""
 HandedIn = Requested | ProfileRequested
 """The requests that a command may leave in the run directory for the leading controller to put in

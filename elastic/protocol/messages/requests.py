@@ -6,6 +6,8 @@ from enum import StrEnum
 
 import msgspec
 
+from everstep.ntp.layout.ranges import Range
+
 
 class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like=True):
     """A request from a user or a process to end the job. Key ``requests/stop``.
@@ -63,6 +65,18 @@ class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_li
     id: str
     replicas: int
     reason: str
+
+
+class RollbackRequested(msgspec.Struct, frozen=True, tag="RollbackRequested", array_like=True):
+    """A request from `everstep rollback`. Key ``requests/rollback/<id>``.
+
+    The job abandons `step` and all later steps, so it keeps at most `step` iterations. From then on
+    it skips the steps in `skips`. The answer is a `RollbackEntry` or a `RollbackRefusedEntry`.
+    """
+
+    id: str
+    step: int
+    skips: tuple[Range, ...] = ()
 
 
 class HealRequested(msgspec.Struct, frozen=True, tag="HealRequested", array_like=True):
