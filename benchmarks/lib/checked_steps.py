@@ -29,9 +29,9 @@ from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.numerics.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.machine import RerunMachine
 from everstep.trainer.own_loop.rerun.results import StepResult
-from everstep.trainer.own_loop.rerun.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.state_digest import Compared, state_digest
 
 DIGEST_EVERY = 10

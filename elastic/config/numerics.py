@@ -38,19 +38,25 @@ class RerunConfig(Settings):
     rerun.transient_window_seconds at which a GPU is removed from the job."""
     transient_window_seconds: Seconds = 86_400.0
     """Seconds for which a transient error counts against its GPU."""
-    on_correct_result: Literal["continue", "skip_batch", "rollback", "halt"] = "continue"
+    on_correct_result: Literal["continue", "skip_batch", "rollback", "halt"] | None = None
     """What to do when all reruns of a suspect step agree, which means that the data or the model is
     the cause. `continue` applies the update, or skips it if it is not finite. `skip_batch` skips
     the update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples
-    from there to the suspect step. `halt` ends the job with exit code 17."""
+    from there to the suspect step. `halt` ends the job with exit code 17.
+
+    If null, Megatron's loop only reports a spike, without a rerun, and halts at a NaN. On
+    everstep's loop, null means `continue`."""
     on_undecided: Literal["continue", "exit"] = "continue"
     """What to do when no other GPU can rerun a step with a NaN or a spike. `continue` treats the
     result as correct. `exit` ends the job with exit code 16, so that you can resume it on other
     GPUs.
 
     GPUs are identified by node number and index, so a new host with the old number counts as the
-    same GPUs. Add a spare instead. If the job resumes without other GPUs, it does not exit again
-    for that step."""
+    same GPUs. Add a spare instead. If a job on everstep's loop resumes without other GPUs, it does
+    not exit again for that step."""
+    max_skips: int = Field(default=16, ge=1, le=1_000_000)
+    """Number of consecutive iterations that rerun.on_correct_result may skip one by one. After
+    that many, skipping evidently does not help, so a spike is trained on and a NaN ends the job."""
     rollback_steps: int = Field(default=1, ge=1, le=10**9)
     """Minimum number of steps to roll back with `rerun.on_correct_result: rollback`."""
     max_rollbacks: int = Field(default=3, ge=1, le=1_000_000)
@@ -59,6 +65,11 @@ class RerunConfig(Settings):
     transient errors from zero."""
     rollback_window_steps: int = Field(default=1000, ge=1, le=10**9)
     """Number of steps for which a rollback counts toward rerun.max_rollbacks."""
+
+    @property
+    def has_policy(self) -> bool:
+        """Whether the user has chosen a response to suspect steps."""
+        return self.on_correct_result is not None or self.on_undecided == "exit"
 
 
 class SpikeConfig(Settings):

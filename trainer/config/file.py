@@ -49,6 +49,7 @@ from everstep.trainer.config.script import ScriptConfig
 
 _OURS = {other: ours for ours, others in OTHER_NAMES.items() for other in others}
 _OTHER_SECTIONS = {other.rpartition(".")[0] for other in _OURS}
+_FORMER_RERUN_SETTINGS = {"mode", "tolerance", "transient_window_seconds", "rollback_window_steps"}
 
 
 class ConfigError(ValueError):
@@ -80,6 +81,7 @@ def load_settings(
     """
     tree = deepcopy(settings)
     _resolve_aliases(tree)
+    _drop_former_policy(tree)
     for override in overrides:
         _apply(tree, override)
     try:
@@ -104,6 +106,17 @@ def overridden(overrides: Sequence[str]) -> dict[str, Any]:
     return {
         name: section for name, section in _meant(tree, ()).items() if isinstance(section, dict)
     }
+
+
+def _drop_former_policy(tree: dict[str, Any]) -> None:
+    """Keep the former default of rerun.on_correct_result from counting as the user's choice.
+
+    A run's config.yaml lists every setting, but back then there was no rerun.max_skips.
+    """
+    match tree.get("rerun"):
+        case {"on_correct_result": "continue"} as rerun:
+            if rerun.keys() >= _FORMER_RERUN_SETTINGS and "max_skips" not in rerun:
+                rerun["on_correct_result"] = None
 
 
 def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:

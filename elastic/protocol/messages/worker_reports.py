@@ -130,6 +130,8 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     """The number of GPUs of the job when none is missing, if it is known."""
     peak_flops: float | None = None
     """The peak FLOP/s of one GPU, if it is known."""
+    spike_since: int | None = None
+    """On Megatron's loop, the first step of a spike from which the loss has not yet recovered."""
 
     @property
     def update_skipped(self) -> bool:

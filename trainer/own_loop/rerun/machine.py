@@ -33,6 +33,7 @@ from enum import Enum, StrEnum, auto
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import PendingRerun
+from everstep.trainer.numerics.policy import remedy_for
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult, arbitrate
 
 MOST_RERUNS = 3
@@ -323,15 +324,16 @@ class RerunMachine:
         The `rerun` settings determine the choice.
         """
         assert self._result is not None
-        may_apply, policy = self._result.is_applicable, self._settings.on_correct_result
-        # A job that was restarted for this step would otherwise exit at the same step forever.
-        may_exit = self._settings.on_undecided == "exit" and self._step != self._left_at
-        if (diagnosis is Diagnosis.UNDECIDED and may_exit) or policy == "halt":
-            return self._end(Next.GIVE_UP, status, diagnosis, Remedy.HALT, reason)
-        if policy == "rollback" and (not may_apply or self._in_a_row >= self._patience):
-            return self._end(Next.GIVE_UP, status, diagnosis, Remedy.ROLLBACK, reason)
-        if policy == "skip_batch" or not may_apply:
-            return self._end(Next.SKIP, status, diagnosis, Remedy.SKIP, reason)
+        remedy = remedy_for(
+            self._settings,
+            # A job that was restarted for this step would otherwise exit at the same step forever.
+            is_undecided=diagnosis is Diagnosis.UNDECIDED and self._step != self._left_at,
+            may_apply=self._result.is_applicable,
+            has_lasted=self._in_a_row >= self._patience,
+        )
+        if remedy is not Remedy.CONTINUE:
+            following = Next.SKIP if remedy is Remedy.SKIP else Next.GIVE_UP
+            return self._end(following, status, diagnosis, remedy, reason)
         if self._holds_gradients:
             return self._end(Next.COMMIT, status, diagnosis, Remedy.CONTINUE, reason)
         ruling = self._end(Next.RUN_TO_APPLY, status, diagnosis, Remedy.CONTINUE, reason)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.trainer.own_loop.rerun.spike import Bounds
+from everstep.trainer.numerics.spike import Bounds
 
 
 @dataclass(frozen=True, slots=True)

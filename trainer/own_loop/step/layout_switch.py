@@ -49,8 +49,8 @@ from everstep.trainer.config.updated import train_under
 from everstep.trainer.model.metadata import expert_blocks, model_metadata, sharded
 from everstep.trainer.model.provider import definition_of
 from everstep.trainer.model.request import request_of
+from everstep.trainer.numerics.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.runtime import Reruns
-from everstep.trainer.own_loop.rerun.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.state_check import StateCheck
 from everstep.trainer.own_loop.rerun.state_digest import Compared
 from everstep.trainer.own_loop.step.data_parallel import connect

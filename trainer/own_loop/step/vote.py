@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.trainer.own_loop.rerun.spike import Bounds
+from everstep.trainer.numerics.spike import Bounds
 
 
 class Vote(NamedTuple):

@@ -14,9 +14,10 @@ The first rule finds a single wrong computation, and the second a lasting jump. 
 largest values as well as the MAD, because the MAD says nothing about heavy tails. The default gives
 at most 1 false alarm in 10,000 steps, in normal noise and in heavy-tailed noise (Laplace, and
 Student's t with 5 degrees of freedom), and finds jumps of 8 MADs within 2 steps
-(`tests/unit/trainer/own_loop/rerun/test_spike.py`).
+(`tests/unit/trainer/numerics/test_spike.py`).
 
-Spikes are not added to the scatter, because a second spike would then look normal.
+Spikes are not added to the scatter, because a second spike would then look normal. They move the
+trend only once they have lasted for `spike.patience` steps, or it might catch up with them sooner.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from typing import Protocol
 import numpy as np
 
 from everstep.elastic.config.numerics import SpikeConfig
+from everstep.elastic.protocol.anomalies import AnomalyKind
 
 ABOVE_LARGEST = 3.0
 """The factor by which a spike's deviation from the trend exceeds the largest known deviation."""
@@ -55,6 +57,12 @@ class Bounds:
 
     loss: float
     grad_norm: float
+
+    def exceeded_by(self, loss: float, grad_norm: float) -> AnomalyKind | None:
+        """Return the kind of spike that a step with these values is, if it is one."""
+        if loss > self.loss:
+            return AnomalyKind.SPIKE
+        return AnomalyKind.GRAD_NORM if grad_norm > self.grad_norm else None
 
 
 class SpikeDetector:
@@ -92,8 +100,8 @@ class SpikeDetector:
         `in_a_row` counts the consecutive spikes up to and including this step.
         """
         self.in_a_row = in_a_row
-        self._loss.observe(loss, in_a_row > 0)
-        self._grad_norm.observe(grad_norm, in_a_row > 0)
+        self._loss.observe(loss, in_a_row)
+        self._grad_norm.observe(grad_norm, in_a_row)
 
 
 class _Series(Protocol):
@@ -101,7 +109,7 @@ class _Series(Protocol):
 
     @property
     def bound(self) -> float | None: ...
-    def observe(self, value: float, is_spike: bool) -> None: ...
+    def observe(self, value: float, in_a_row: int) -> None: ...
 
 
 class _Scatter:
@@ -109,7 +117,7 @@ class _Scatter:
 
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None
-        self._threshold = settings.threshold
+        self._threshold, self._patience = settings.threshold, settings.patience
         self._values: deque[float] = deque(maxlen=max(2, settings.window // STEPS_PER_TREND))
         # The recent deviations from the trend, in a ring buffer because their order is irrelevant.
         self._above = np.zeros(settings.window)
@@ -118,15 +126,16 @@ class _Scatter:
         self._near = math.inf
         self._nears: deque[bool] = deque(maxlen=2)
 
-    def observe(self, value: float, is_spike: bool) -> None:
+    def observe(self, value: float, in_a_row: int) -> None:
         """Add one step's loss or log gradient norm to the history, and update the threshold."""
         if len(self._values) == self._values.maxlen:
             above = value - _middle(self._values)
             self._nears.append(above > self._near)
-            if not is_spike:
+            if not in_a_row:
                 self._above[self._known % len(self._above)] = above
                 self._known += 1
-        self._values.append(value)
+        if not 0 < in_a_row < self._patience:
+            self._values.append(value)
         if self._known >= len(self._above):
             self._update_bound()
 
@@ -159,8 +168,8 @@ class _OfLogarithm:
         bound = self._logarithm.bound
         return None if bound is None else math.exp(min(bound, LARGEST_LOGARITHM))
 
-    def observe(self, value: float, is_spike: bool) -> None:
-        self._logarithm.observe(math.log(max(value, LEAST)), is_spike)
+    def observe(self, value: float, in_a_row: int) -> None:
+        self._logarithm.observe(math.log(max(value, LEAST)), in_a_row)
 
 
 class _LargestOfFirst:
@@ -171,7 +180,7 @@ class _LargestOfFirst:
         self._factor = settings.threshold
         self._known, self._largest = 0, 0.0
 
-    def observe(self, value: float, is_spike: bool) -> None:
+    def observe(self, value: float, in_a_row: int) -> None:
         if self._known < FIRST_VALUES:
             self._known += 1
             self._largest = max(self._largest, abs(value))
