@@ -36,6 +36,12 @@ class Buffers:
     def __init__(self) -> None:
         self._slots: dict[int, _Buffer] = {}
         self._idle: list[_Buffer] = []
+        self._most = SLOTS
+
+    @property
+    def count(self) -> int:
+        """The number of mapped buffers."""
+        return len(self._slots) + len(self._idle)
 
     def offer_for(self, slot: int, size: int) -> list[int]:
         """Free the buffers that cannot serve a slot, and return the descriptors of the others."""
@@ -53,7 +59,8 @@ class Buffers:
             memory = self.map(descriptor)
             buffer = _Buffer(os.dup(descriptor), memory)
         self._slots[slot] = buffer
-        self._free(self._idle[SLOTS - len(self._slots) :])
+        self._most = max(self._most, slot + 1)
+        self._free(self._idle[self._most - len(self._slots) :])
         return buffer.memory
 
     def plan_ends(self) -> None:

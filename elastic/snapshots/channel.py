@@ -29,7 +29,7 @@ from everstep.elastic.snapshots.checksums import (
     Damaged,
     digest,
 )
-from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.commits import MOST_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
@@ -57,7 +57,7 @@ class OpenSlot(Message, frozen=True, tag="OpenSlot"):
 
     slot: SlotId
     size: BufferSize
-    offered: Annotated[int, msgspec.Meta(ge=0, le=SLOTS)] = 0
+    offered: Annotated[int, msgspec.Meta(ge=0, le=MOST_SLOTS)] = 0
 
 
 class _HoldSlot(Message, frozen=True):
@@ -103,6 +103,8 @@ class Release(Message, frozen=True, tag="Release"):
 
     committed: SnapshotId
     buddy: str
+    older: tuple[int, ...] | None = None
+    """The steps whose snapshots stay for a rollback (`HeldShards.release`)."""
 
 
 class Describe(Message, frozen=True, tag="Describe"):

@@ -38,7 +38,7 @@ from everstep.elastic.snapshots.checksums import (
     Checksums,
     Damaged,
 )
-from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.commits import MOST_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 
 SILENCE_SECONDS = 60
@@ -124,10 +124,10 @@ class SnapshotWriter:
             agent.send_index(index, SnapshotId(self._generation, step), self._rank)
             agent.answer(Done)
 
-    def release(self, committed: int) -> None:
-        """Let the agent and its backup node drop the snapshots from before step `committed`."""
+    def release(self, committed: int, older: tuple[int, ...] | None = None) -> None:
+        """Let the agent and its buddy drop the snapshots before `committed`, except `older`."""
         with self._releasing.use() as agent:
-            agent.send(Release(SnapshotId(self._generation, committed), self._buddy))
+            agent.send(Release(SnapshotId(self._generation, committed), self._buddy, older))
             agent.answer(Done)
 
     def abort(self) -> None:
@@ -144,8 +144,10 @@ class SnapshotWriter:
             self._buffers.release()
 
     def _slot(self, number: int) -> SlotId:
-        if not 0 <= number < SLOTS:
-            raise ValueError(f"The snapshot slot must be 0 to {SLOTS - 1}, but it is {number}.")
+        if not 0 <= number < MOST_SLOTS:
+            raise ValueError(
+                f"The snapshot slot must be 0 to {MOST_SLOTS - 1}, but it is {number}."
+            )
         return SlotId(self._generation, self._rank, number)
 
 

@@ -11,6 +11,9 @@ A rank's vote lists its pending snapshots that are not yet on two nodes. A snaps
 lists is committed, which frees the memory of all older snapshots. A rank has three snapshot buffers
 (slots): for the committed snapshot, the snapshot being voted on, and the new snapshot. If the
 network is too slow, no slot is free, and the step gets no snapshot.
+
+A job that rolls back after loss spikes also keeps some committed snapshots for longer, in further
+slots. It takes two of these *older snapshots* for one to be old enough at all times.
 """
 
 from __future__ import annotations
@@ -18,16 +21,22 @@ from __future__ import annotations
 from collections.abc import Collection
 
 SLOTS = 3
+OLDER_SLOTS = 2
+MOST_SLOTS = SLOTS + OLDER_SLOTS
 
 
 class Commits:
     """One rank's record of its pending and committed (safely copied) snapshots, under one plan.
 
-    Snapshots are identified by their step numbers.
+    Snapshots are identified by their step numbers. The plan begins with `first_step`, and keeps an
+    older snapshot every `older_every` steps, or none if that is 0.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, older_every: int = 0, first_step: int = 0) -> None:
         self.committed: int | None = None
+        self._older: dict[int, int] = {}
+        self._older_every, self._next_older = older_every, first_step + older_every - 1
+        self._keeps_older = older_every > 0
         self._slots: dict[int, int] = {}
         self._voted_on: tuple[int, ...] = ()
 
@@ -36,25 +45,46 @@ class Commits:
         """The steps whose snapshots were taken but are not committed, oldest first."""
         return tuple(step for step in self._slots if step != self.committed)
 
+    @property
+    def older(self) -> tuple[int, ...] | None:
+        """The steps of this plan's older snapshots, or None if even earlier plans' must go."""
+        return tuple(self._older) if self._keeps_older else None
+
+    @property
+    def needs_memory(self) -> bool:
+        """Whether the vote that has begun may make the plan keep its first older snapshot."""
+        return not self._older and any(map(self._is_due, self._voted_on))
+
     def begin_vote(self) -> tuple[int, ...]:
         """Begin the ranks' vote on committing snapshots, and return the steps that it covers."""
         self._voted_on = self.under_way
         return self._voted_on
 
-    def count(self, incomplete: Collection[int]) -> int | None:
-        """Commit the newest snapshot that all ranks voted complete. Return its step or None."""
+    def count(self, incomplete: Collection[int], *, lacks_memory: bool = False) -> int | None:
+        """Commit the newest snapshot that all ranks voted complete. Return its step or None.
+
+        `lacks_memory` says that some rank has voted against older snapshots.
+        """
         complete = [step for step in self._voted_on if step not in incomplete]
         self._voted_on = ()
         if not complete:
             return None
         self.committed = newest = max(complete)
         self._slots = {step: slot for step, slot in self._slots.items() if step >= newest}
+        if self._is_due(newest):
+            self._next_older, self._keeps_older = newest + self._older_every, not lacks_memory
+            if self._keeps_older:
+                older = *self._older.items(), (newest, self._slots[newest])
+                self._older = dict(older[-OLDER_SLOTS:])
         return newest
+
+    def _is_due(self, step: int) -> bool:
+        return self._older_every > 0 and step >= self._next_older
 
     def take_slot(self, step: int) -> int | None:
         """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None."""
-        free = sorted(set(range(SLOTS)).difference(self._slots.values()))
-        if not free:
+        if len(self._slots) == SLOTS:
             return None
-        self._slots[step] = free[0]
-        return free[0]
+        free = set(range(MOST_SLOTS)).difference(self._slots.values(), self._older.values())
+        self._slots[step] = min(free)
+        return self._slots[step]

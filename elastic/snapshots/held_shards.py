@@ -19,12 +19,13 @@ from typing import Generic, NamedTuple, TypeVar
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
+from everstep.elastic.snapshots.commits import OLDER_SLOTS
 
 Content = TypeVar("Content")
 
 
 class SlotId(NamedTuple):
-    """The ID of a snapshot buffer. Each rank has `commits.SLOTS` such buffers per plan."""
+    """The ID of a snapshot buffer. Each rank has up to `commits.MOST_SLOTS` of them per plan."""
 
     generation: int
     rank: int
@@ -56,6 +57,10 @@ class HeldShards(Generic[Content]):
         """All generations before this one are fenced."""
         self._held: dict[SlotId, _Shard[Content]] = {}
         self._committed = SnapshotId(0, -1)
+        self._needed: set[SnapshotId | None] = set()
+        """The snapshots from which the job would continue after a failure."""
+        self._older: set[SnapshotId] = set()
+        """The snapshots that are kept for a rollback, also those of earlier plans."""
 
     def __contains__(self, slot: SlotId) -> bool:
         return slot in self._held
@@ -92,14 +97,30 @@ class HeldShards(Generic[Content]):
         if snapshot >= self._committed:
             self._held[slot] = _Shard(snapshot, world_size, content)
 
-    def release(self, committed: SnapshotId) -> None:
-        """Drop the shards of all ranks that are older than the `committed` snapshot."""
+    def release(self, committed: SnapshotId, older: Iterable[int] | None = None) -> None:
+        """Drop the shards of all ranks from before the `committed` snapshot.
+
+        The snapshots of the steps `older` stay, and in turn replace those that earlier plans kept.
+        With None, none stays.
+        """
         self.admit(committed.generation)
         self.generation = committed.generation
-        self._committed = max(self._committed, committed)
+        if committed < self._committed:
+            # Another rank is ahead, and knows better what to keep.
+            return
+        self._committed, self._needed = committed, {committed}
+        known = self._older | {SnapshotId(committed.generation, step) for step in older or ()}
+        self._older = set() if older is None else set(sorted(known)[-OLDER_SLOTS:])
         self._held = {
-            slot: shard for slot, shard in self._held.items() if shard.snapshot >= committed
+            slot: shard
+            for slot, shard in self._held.items()
+            if shard.snapshot >= committed or shard.snapshot in self._older
         }
+
+    def drop_older(self) -> None:
+        """Drop the snapshots that are only kept for a rollback."""
+        dropped, self._older = self._older - self._needed, set()
+        self._held = {slot: it for slot, it in self._held.items() if it.snapshot not in dropped}
 
     def admit(self, generation: int) -> None:
         """Raise Refused if a newer plan has replaced the writer's plan, number `generation`."""
@@ -129,19 +150,27 @@ class HeldShards(Generic[Content]):
         return HeldSnapshot(snapshot, world_size, tuple(sorted(ranks)), results)
 
     def freeze(self) -> tuple[HeldSnapshot, ...]:
-        """Return all snapshots on this node, the oldest first, and lock out their writers."""
-        return self.fence(max((slot.generation + 1 for slot in self._held), default=0))
+        """Lock out all writers, and return the snapshots that a resume may need, oldest first."""
+        held = self.fence(max((slot.generation + 1 for slot in self._held), default=0))
+        return tuple(it for it in held if it.snapshot not in self._older - self._needed)
 
     def keep(self, generation: int, *kept: SnapshotId | None) -> None:
-        """Drop the snapshots of plans older than number `generation`, except those in `kept`."""
+        """Drop the snapshots of plans older than number `generation`, except those in `kept`.
+
+        Those for a rollback stay too, unless the new plan goes back to before them.
+        """
         if generation < self.generation:
             # This plan is stale. The next plan may rely on any snapshot that was reported since.
             return
         self.generation = generation
+        # The plan's ranks may have committed a snapshot before a buddy node hears of the plan.
+        if self._committed.generation < generation:
+            last = max((snapshot.step for snapshot in kept if snapshot), default=-1)
+            self._needed, self._older = set(kept), {it for it in self._older if it.step <= last}
         self._held = {
             slot: shard
             for slot, shard in self._held.items()
-            if slot.generation >= generation or shard.snapshot in kept
+            if slot.generation >= generation or shard.snapshot in (*kept, *self._older)
         }
 
     def find(self, snapshot: SnapshotId, rank: int) -> Content | None:

@@ -62,7 +62,7 @@ from everstep.elastic.snapshots.checksums import (
     checksums_of,
     digest,
 )
-from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.commits import MOST_SLOTS
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.wire.server import log_first_rejection
 
@@ -153,7 +153,7 @@ class SnapshotServer:
         self._node = node
         self._token = token
         self._notify = notify
-        self._lock = threading.Lock()
+        self._lock, self._freeing = threading.Lock(), threading.Lock()
         self._shards: HeldShards[_Shard] = HeldShards(_steps_in)
         self._memory: dict[SlotId, _Memory] = {}
         self._in_use: weakref.WeakValueDictionary[int, _Memory] = weakref.WeakValueDictionary()
@@ -187,7 +187,7 @@ class SnapshotServer:
         return held
 
     def freeze(self) -> tuple[HeldSnapshot, ...]:
-        """Return all snapshots on this node, the oldest first, and lock out their writers."""
+        """Lock out all writers, and return the snapshots that a resume may need, oldest first."""
         with self._lock:
             held = self._shards.freeze()
             self._clean_up()
@@ -238,14 +238,16 @@ class SnapshotServer:
                     client.channel.abort()
         for slot in [slot for slot in self._slot_locks if slot.generation < current]:
             del self._slot_locks[slot]
-        freed = [
+        if unused := self._take_unused():
+            # The kernel takes seconds to free many gigabytes.
+            _start_thread(unused.clear)
+
+    def _take_unused(self) -> list[_Memory]:
+        return [
             self._memory.pop(slot)
             for slot in list(self._memory)
-            if slot.generation < current and slot not in self._shards
+            if slot.generation < self._shards.generation and slot not in self._shards
         ]
-        if freed:
-            # The kernel takes seconds to free many gigabytes.
-            _start_thread(freed.clear)
 
     # Connections.
 
@@ -397,18 +399,18 @@ class SnapshotServer:
     def _release(self, client: _Client, request: Release) -> None:
         with self._lock:
             client.generation = request.committed.generation
-            self._shards.release(request.committed)
+            self._shards.release(request.committed, request.older)
             self._clean_up()
         if request.buddy:
             buddy = self._buddy(client, request.buddy)
-            buddy.send(Release(request.committed, ""))
+            buddy.send(Release(request.committed, "", request.older))
             buddy.answer(Done)
         client.channel.send(Done())
 
     @contextmanager
     def _using(self, client: _Client, slot: SlotId) -> Iterator[None]:
         """Lock one snapshot buffer for exclusive use, without blocking other buffers."""
-        if not 0 <= slot.number < SLOTS or slot.rank < 0:
+        if not 0 <= slot.number < MOST_SLOTS or slot.rank < 0:
             raise ValueError(f"there is no slot {slot.number} of rank {slot.rank}")
         with self._lock:
             self._shards.admit(slot.generation)
@@ -428,12 +430,24 @@ class SnapshotServer:
         # The old memory is freed before the new is allocated, and outside the lock.
         del memory
         idle = next((it for it in offered if self._may_reuse(it, size)), None)
-        memory = _allocate(slot, size, self._node) if idle is None else _Memory(idle, size)
+        memory = self._new_memory(slot, size) if idle is None else _Memory(idle, size)
         with self._lock:
             self._in_use[os.fstat(memory.descriptor).st_ino] = memory
             self._shards.admit(slot.generation)
             self._memory[slot] = memory
         return memory
+
+    def _new_memory(self, slot: SlotId, size: int) -> _Memory:
+        """Allocate a buffer, if need be in place of the snapshots that are kept for a rollback."""
+        with suppress(OSError):
+            return _allocate(slot, size, self._node)
+        # Shards grow when a job shrinks. No other thread tries again before the memory is free.
+        with self._freeing:
+            with self._lock:
+                self._shards.drop_older()
+                unused = self._take_unused()
+            unused.clear()
+        return _allocate(slot, size, self._node)
 
     def _may_reuse(self, descriptor: int, size: int) -> bool:
         file = os.fstat(descriptor)

@@ -222,6 +222,10 @@ class MegatronConfig(Settings):
     `everstep megatron` derives it from the script's flags and the installed torch."""
     why_exact_batch: Text | None = None
     """Reason why train.batch_tolerance cannot apply to the script, or null if it can."""
+    why_no_skips: Text | None = None
+    """Reason why the script cannot skip iterations, or null if it can."""
+    skips_count_from: int = Field(default=1, ge=0, le=1)
+    """Number of the first iteration in `--iterations-to-skip`. It is 0 up to Megatron 0.16."""
     why_no_snapshots: Text | None = None
     """Reason why an in-memory snapshot cannot hold the job's state, or null if the script's flags
     show no obstacle."""

@@ -38,12 +38,30 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
             "megatron.protection: This job file was not written for the level `restarts`. Generate "
             "it with `everstep megatron --dry-run --set megatron.protection=restarts`."
         )
+    yield from _skip_problems(config)
     if megatron.why_no_hooks and checkpoint.is_on:
         yield "checkpoint: At the level `restarts`, only the script saves. Remove the interval."
         return
     is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
     if checkpoint.is_on and not is_save:
         yield "checkpoint: Megatron saves no checkpoints without --save. Give --save to the script."
+
+
+def _skip_problems(config: RunConfig) -> Iterator[str]:
+    policy, megatron = config.rerun.on_correct_result, config.megatron
+    if why := megatron.why_no_hooks or megatron.why_no_skips:
+        problem = f"everstep cannot skip this script's iterations, because {why}."
+        if config.data.leave_out:
+            yield f"data.leave_out: {problem} Remove the setting."
+        if policy in ("skip_batch", "rollback"):
+            yield f"rerun.on_correct_result: {problem} Remove the setting."
+        elif policy == "halt" and megatron.why_no_hooks:
+            yield "rerun.on_correct_result: The level `restarts` sees no losses. Remove it."
+    elif policy == "rollback" and not config.checkpoint.is_on:
+        yield (
+            "rerun.on_correct_result: The value rollback needs checkpoints. Give --save to the "
+            "script, or choose continue, skip_batch or halt."
+        )
 
 
 def is_of_own_loop(name: str) -> bool:

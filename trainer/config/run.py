@@ -113,8 +113,11 @@ class DataConfig(Settings):
     takes 12 bytes per conversation in each worker."""
     leave_out: tuple[Annotated[int, Field(ge=0, le=MOST_STEPS)], ...] = ()
     """Global batches to skip, such as those that caused a loss spike. They are numbered from 0 in
-    the order of the data, and each step takes the next batch that is not skipped. A rollback can
-    skip more batches, in addition to these."""
+    the order of the data. A rollback can skip more batches, in addition to these.
+
+    On Megatron's loop, a skipped batch uses up its iteration, as with `--iterations-to-skip`, so
+    batch N is iteration N + 1 of Megatron's log. On everstep's loop, each step takes the next batch
+    that is not skipped."""
 
     @model_validator(mode="after")
     def _path_means_text(self) -> Self:

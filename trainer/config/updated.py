@@ -35,6 +35,8 @@ BY_FLAGS: Final = (
     "megatron.why_not_fewer",
     "megatron.why_not_in_place",
     "megatron.why_exact_batch",
+    "megatron.why_no_skips",
+    "megatron.skips_count_from",
     "megatron.guests",
 )
 """The settings that follow from the script's flags and that `everstep update` may change, because

@@ -29,7 +29,8 @@ def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
         return
     megatron, modules = settings["megatron"], grids.modules
     megatron["guests"] = {"why_not": "the modules of a MIMO model have grids of their own"}
-    megatron["why_exact_batch"] = "the modules of a MIMO model have their own data loaders"
+    for name in "why_exact_batch", "why_no_skips":
+        megatron[name] = "the modules of a MIMO model have their own data loaders"
     megatron.pop("why_not_fewer", None)
     if why := grids.why_not_fewer(args) or features.why_not_fewer(is_mimo=True):
         megatron["why_not_fewer"] = why

@@ -37,6 +37,7 @@ from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
+from everstep.trainer.megatron_loop.adapter.steps import skips
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 
@@ -163,6 +164,8 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
         "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
+        "why_no_skips": skips.why_no_skips(args) or None,
+        "skips_count_from": 0 if skips.counts_from() == 0 else None,
         "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
         "why_not_in_place": _why_not_in_place(args, script) or None,
         "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,

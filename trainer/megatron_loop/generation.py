@@ -28,6 +28,7 @@ from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
+from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.errors import CannotStay, GuestUnfit, describe, is_lost_peer
 from everstep.trainer.megatron_loop.global_batch import divide_global_batch
@@ -82,6 +83,8 @@ class Generation(ABC):
         forget_peak_memory()
         is_updated = assignment.snapshots.command is not None
         hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
+        if assignment.plan.left_out:
+            hooks.attach(Skips(assignment.plan.left_out))
         self._attach()
         self._watch.attach()
 

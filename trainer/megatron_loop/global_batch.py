@@ -59,4 +59,4 @@ def _batch_plan(assignment: Assignment) -> BatchPlan:
     batch = config.train.global_batch_size // config.train.micro_batch_size
     shares = tuple((len(it.replicas) // config.megatron.context, it.microbatches) for it in guests)
     of_guests = Guests(shares, batch - deferral.usual, guests.index(own) if own else None)
-    return BatchPlan(of_guests, group, deferral, batch)
+    return BatchPlan(of_guests, group, deferral, batch, assignment.plan.left_out)

@@ -89,8 +89,8 @@ class Memory(Protocol):
     def finalize(self, slot: int, step: int, index: bytes) -> None:
         """Mark the snapshot shard in buffer `slot` complete, and wait until it is on two nodes."""
 
-    def release(self, committed: int) -> None:
-        """Release the snapshots that are older than step `committed`."""
+    def release(self, committed: int, older: tuple[int, ...] | None) -> None:
+        """Release the snapshots before step `committed`, except those of the steps `older`."""
 
     def abort(self) -> None:
         """Make all calls fail, also those in progress."""
@@ -220,12 +220,12 @@ class Snapshots:
             with suppress(StateUnsupported):
                 self._interruption.result(sent)
 
-    def release(self, committed: int) -> None:
-        """Free the snapshots before step `committed`, once all ranks have that step's snapshot."""
+    def release(self, committed: int, older: tuple[int, ...] | None) -> None:
+        """Free the snapshots before `committed` except `older`, once all ranks have that one."""
         self._sent = {step: sent for step, sent in self._sent.items() if step > committed}
         if self.are_on:
             # If the agent or its buddy node is gone, the next snapshot detects that.
-            self._sender.submit(self._memory.release, committed)
+            self._sender.submit(self._memory.release, committed, older)
 
     def close(self) -> None:
         """End the background threads. From then on, nothing writes to the buffers or the agent."""

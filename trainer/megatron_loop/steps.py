@@ -26,7 +26,6 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
-from everstep.elastic.snapshots import host_memory
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
@@ -59,21 +58,18 @@ from everstep.trainer.megatron_loop.own_state import OwnState
 from everstep.trainer.megatron_loop.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.resume import Resume
 from everstep.trainer.megatron_loop.saves import Saves
+from everstep.trainer.megatron_loop.snapshot_memory import SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.step_reports import StepReports
 from everstep.trainer.megatron_loop.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch import Watch
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
-NO_SNAPSHOTS = "no snapshots"
+NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
 AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""
 INTERVAL_STEPS = 20
 """The number of steps over which the interval between snapshots is averaged."""
-
-
-class HostMemoryShort(RuntimeError):
-    """Raised when the node has too little host memory for the snapshots of its ranks."""
 
 
 class Steps:
@@ -111,7 +107,8 @@ class Steps:
         self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
         resources.callback(self._reports.close)
-        self._commits = Commits()
+        self._memory = SnapshotMemory(assignment)
+        self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
         self.votes = votes
@@ -201,7 +198,8 @@ class Steps:
         # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
         torch.cuda.synchronize()
         if self._resume is None:
-            self._check_host_memory()
+            if not self._why_no_snapshots:
+                self._memory.check(state.optimizer.expected_bytes())
         else:
             index = self._resume.load(state)
             self._reports.take_over(index.unreported)
@@ -268,7 +266,7 @@ class Steps:
             self._resume.finish()
             self._resume = None
             if self._commits.committed is not None:
-                self._snapshots.release(self._commits.committed)
+                self._snapshots.release(self._commits.committed, self._commits.older)
         elif self._state.iteration and self._assignment.rank == 0:
             audit.warn_of_unsaved_state(self._state.iteration)
         self._check.training_begins()
@@ -293,26 +291,27 @@ class Steps:
             self._why_no_snapshots = why
             self._report_no_snapshots(why)
 
-    def _check_host_memory(self) -> None:
-        if self._why_no_snapshots:
-            return
-        assignment = self._assignment
-        ranks_here = sum(member.device.node == assignment.node for member in assignment.world)
-        needed = self._state.optimizer.expected_bytes()
-        if problem := host_memory.problem(needed, ranks_here, bool(assignment.snapshots.buddies)):
-            raise HostMemoryShort(problem)
-
     # A step.
 
-    def step_begins(self, step: int) -> None:
-        """Start a step. Before this process's first step, save any checkpoint that is due."""
+    def _before_step(self) -> None:
+        """Before this plan's first step, save any checkpoint that is due."""
         self._loop_begins()
-        self._is_between_steps = False
         self._save_if_owed()
         if self._assignment.snapshots.saves_first:
             self._secure_last_save()
             self._loop.finish_saving()
             raise SystemExit
+
+    def step_skipped(self, step: int) -> None:
+        """Count a skipped step as done. It has no snapshot and no report."""
+        self._interruption.check()
+        self._before_step()
+        self._done = step
+
+    def step_begins(self, step: int) -> None:
+        """Start a step."""
+        self._is_between_steps = False
+        self._before_step()
         self._watch.profile(step)
         self.step_began = self._assignment.spec.clock.now()
         self._guests.step_begins(step)
@@ -450,6 +449,9 @@ class Steps:
         if self._snapshots.are_on and self._snapshots.problem:
             self._report_no_snapshots(self._snapshots.problem)
             words.append(NO_SNAPSHOTS)
+        if self._snapshots.are_on and self._commits.needs_memory:
+            fits = self._memory.fits_older(self._state.optimizer.expected_bytes())
+            words += [NO_OLDER] * (not fits)
         self._votes_cast += 1
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",
@@ -466,11 +468,12 @@ class Steps:
         self._reports.receive(news)
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
-        committed = self._commits.count([int(word) for word in words if word.isdigit()])
+        incomplete = [int(word) for word in words if word.isdigit()]
+        committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
         if committed is not None:
             # Until the loop begins, the older snapshot may have to be loaded again.
             if self._resume is None:
-                self._snapshots.release(committed)
+                self._snapshots.release(committed, self._commits.older)
             self._report(committed)
         return words
 

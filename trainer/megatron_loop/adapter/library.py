@@ -47,6 +47,13 @@ class Library:
         args: Namespace = get_args()
         return args
 
+    def training_settings(self) -> list[Any]:
+        """Return the objects from which the loop may read flags such as --iterations-to-skip."""
+        from megatron.training import training
+
+        run = getattr(training, "get_run_config", None)
+        return [self.arguments(), run().train] if run else [self.arguments()]
+
     def counters(self) -> Any:
         """Return Megatron's `args` or `TrainState`, whichever counts iterations and samples."""
         from megatron.training import global_vars

@@ -20,6 +20,7 @@ class Bridge(library.Library):
             "megatron.bridge.training.setup:setup_data_iterators"
         ),
         "train": "megatron.bridge.training.pretrain:train",
+        "dummy_train_step": "megatron.bridge.training.train:_dummy_train_step",
         "evaluate": "megatron.bridge.training.eval:evaluate",
         "num_floating_point_operations": (
             "megatron.bridge.training.utils.flop_utils:num_floating_point_operations"
@@ -42,6 +43,9 @@ class Bridge(library.Library):
     def arguments(self) -> Namespace:
         self._arguments = self._arguments or bridge_config.flags_of(self.state.cfg)
         return self._arguments
+
+    def training_settings(self) -> list[Any]:
+        return [self.state.cfg.train]
 
     def counters(self) -> Any:
         return self.state.train_state

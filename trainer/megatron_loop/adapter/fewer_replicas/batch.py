@@ -16,6 +16,7 @@ from typing import NamedTuple, TypeVar
 
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
+from everstep.ntp.layout.ranges import Range
 
 Microbatch = TypeVar("Microbatch")
 
@@ -54,6 +55,8 @@ class BatchPlan:
     deferral: Deferral = field(default_factory=Deferral)
     largest_batch: int = 0
     """The microbatches of the job's largest global batch. Smaller ones of a ramp defer nothing."""
+    left_out: tuple[Range, ...] = ()
+    """The skipped steps. They defer nothing either, as Megatron counts a whole batch for each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,6 +86,11 @@ class Replicas:
         return replace(self, plan=BatchPlan(largest_group=self.plan.largest_group))
 
     @property
+    def skipping(self) -> Replicas:
+        """The division in a skipped step, whose number Megatron's counters may not have."""
+        return replace(self, plan=replace(self.plan, deferral=Deferral()))
+
+    @property
     def interleaving(self) -> Interleaving:
         """The microbatch groups that this replica's pipeline may use."""
         return Interleaving(self.stages, self.interleaved, self.plan.largest_group)
@@ -90,7 +98,9 @@ class Replicas:
     def total_count(self, full_count: int) -> int:
         """Return the number of real microbatches that all replicas, guests included, run."""
         total, plan = full_count * self.full, self.plan
-        return total - plan.deferral.at(self.step) if total == plan.largest_batch else total
+        is_skipped = any(part.start <= self.step < part.stop for part in plan.left_out)
+        is_whole = is_skipped or total != plan.largest_batch
+        return total if is_whole else total - plan.deferral.at(self.step)
 
     def microbatch_range(self, full_count: int) -> range:
         """Return the range of a step's microbatches that this rank and its DP peers run."""

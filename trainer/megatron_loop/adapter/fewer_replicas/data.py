@@ -39,7 +39,7 @@ class Loaders:
         from megatron.training import training
 
         full_count = training.get_num_microbatches
-        training.get_num_microbatches = lambda: self.replicas().padded_count(full_count())
+        training.get_num_microbatches = lambda: self.replicas().skipping.padded_count(full_count())
         try:
             return call()
         finally:

@@ -19,6 +19,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop, Trai
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
+from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -47,6 +48,7 @@ STEPS: Final = Feature(
             f"{_SCHEDULER}.load_state_dict": Hyperparameters.load,
         },
         Phases: {f"{_BUILDER}.build?": Phases.build, "train": Phases.train},
+        Skips: {"train": Skips.train, "train_step": Skips.train_step},
         # An iteration must be recorded as logged before `TrainingLoop` has its snapshot taken.
         LoggerHooks: {
             "train": LoggerHooks.train,
@@ -57,6 +59,7 @@ STEPS: Final = Feature(
             "build_train_valid_test_data_iterators": TrainingLoop.build_iterators,
             "train": TrainingLoop.train,
             "train_step(forward_backward_func?)": TrainingLoop.train_step,
+            "dummy_train_step?": TrainingLoop.skip_step,
             "evaluate": TrainingLoop.evaluate,
             "save_checkpoint_and_time": TrainingLoop.save_checkpoint,
             "checkpoint_and_decide_exit": TrainingLoop.end_step,
@@ -123,7 +126,8 @@ MEGATRON_LM: Final = Feature(
         MegatronLoads: {
             "setup_model_and_optimizer": MegatronLoads.load_without_flag,
             "megatron.training.checkpointing:load_checkpoint": MegatronLoads.load_directly,
-        }
+        },
+        Skips: {"dummy_train_step(data_iterator)?": Skips.discard_batch},
     },
     uses=(
         "_TRAIN_START_TIME",

@@ -53,6 +53,9 @@ class Listener(Protocol):
     def training_begins(self) -> None:
         """Run after the data loaders are built, before the first step."""
 
+    def step_skipped(self, step: int) -> None:
+        """Run in place of all events of a skipped step, before its samples are discarded."""
+
     def step_begins(self, step: int) -> None:
         """Run before the first forward pass of a step."""
 
@@ -101,7 +104,7 @@ class TrainingLoop(ABC):
     """
 
     def __init__(self, listener: Listener, job_started: float) -> None:
-        self.has_exited = self._has_begun = False
+        self.has_exited = self._has_begun = self._was_skipped = False
         self._listener, self._job_started = listener, job_started
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
@@ -123,6 +126,10 @@ class TrainingLoop(ABC):
     def is_saving(self) -> bool:
         """Whether an asynchronous save is in progress. All ranks get the same answer."""
         return self._library.is_saving()
+
+    @abstractmethod
+    def save(self) -> None:
+        """Save a checkpoint, as --save-interval does. All ranks must call it."""
 
     @abstractmethod
     def finish_saving(self) -> None:
@@ -156,8 +163,23 @@ class TrainingLoop(ABC):
         except SystemExit:
             self.has_exited = not self._is_finished()
             raise
+        if self._was_skipped:
+            self._make_up_for_last_save()
         self._listener.training_ended()
         return result
+
+    def _make_up_for_last_save(self) -> None:
+        """Save if Megatron leaves its final checkpoint to an iteration that it has skipped."""
+        args = self._library.arguments()
+        if args.save and args.save_interval and self._state.iteration % args.save_interval == 0:
+            self.save()
+
+    def skip_step(self, call: Call) -> Any:
+        if self._has_begun:
+            self._listener.step_skipped(self._state.iteration)
+        self._state.iteration += 1
+        self._was_skipped = True
+        return call()
 
     def _begin_training(self) -> None:
         self._has_begun = True
@@ -191,6 +213,7 @@ class TrainingLoop(ABC):
                 self.finish_saving()
                 raise SystemExit
         self._order.begin(step)
+        self._was_skipped = False
         self._listener.step_begins(step)
 
     def evaluate(self, call: Call) -> Any:
@@ -234,7 +257,6 @@ class MegatronLoop(TrainingLoop):
         self._step_flops: float | None = None
 
     def save(self) -> None:
-        """Save a checkpoint, as --save-interval does. All ranks must call it."""
         save, state = self._training.save_checkpoint_and_time, self._state
         known = self._train_arguments | {
             "iteration": state.iteration,
