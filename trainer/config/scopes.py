@@ -193,6 +193,7 @@ _OTHERS: Final = {
     "checkpoint.local.*": Scope(Kind.EVERSTEP, "Megatron's loop has snapshots in host memory."),
     "checkpoint.*": Scope(Kind.EVERSTEP, "Megatron writes and reads its own checkpoints."),
     "rerun.tolerance": Scope(Kind.EVERSTEP, "Megatron has its own reruns (`--rerun-mode`)."),
+    "rerun.max_skips": Scope(Kind.MEGATRON),
     "sdc.*": Scope(Kind.EVERSTEP),
     "health.callback_timeout_seconds": Scope(Kind.EVERSTEP),
     "*": Scope(Kind.BOTH),
