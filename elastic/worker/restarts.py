@@ -10,7 +10,7 @@ answers the order once its rank rests or is gone. A spare rests too, after a war
 
 A plan in place is an *attempt* until it commits a step. Any rank's error may then come from some
 kept process, so the worker reports it only as `InPlaceFailed`. A real error comes back with the
-new processes that follow.
+new processes that follow. The exception is an anomaly that the plan had reason to expect.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from enum import Enum, auto
 from typing import TypeAlias
 
 from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
@@ -291,6 +292,8 @@ class Restarts:
             case GuestsRefused() if run.is_attempt and not run.plan.guests:
                 # The rank continues, and finds the same again if a plan has guests.
                 return []
+            case Anomaly() if _is_expected(message, run.plan):
+                pass
             case _ if run.is_attempt and (error := _error_in(message)):
                 return self._give_up(error, now) if is_running else []
         return [message]
@@ -361,6 +364,14 @@ class Restarts:
             return []
         self._enter(Stage.KILLED, now)
         return [KillRank()]
+
+
+def _is_expected(anomaly: Anomaly, plan: Plan) -> bool:
+    """Return whether an anomaly is in a rerun, next to a bad batch, or part of an older spike."""
+    if anomaly.kind is AnomalyKind.WEIGHTS:
+        return False
+    is_rerun = plan.pending_rerun is not None and plan.pending_rerun.step == anomaly.step
+    return is_rerun or plan.skips(anomaly.step - 1) or 0 < anomaly.sound_before < plan.resume_step
 
 
 def _error_in(report: WorkerMessage) -> str:

@@ -18,7 +18,8 @@ This loop adds the following to the phases that every `Job` has:
 - **The first recovery of each kind repeats a step**, and must give its result (`recovery_checks`).
 - **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`).
 - **Failures that repeat** rule out guests, a layout or a GPU, or end the job (`repeated_failures`).
-- **A wrong result** leads to a rerun, a rollback or a halt (`wrong_results`).
+- **A wrong result** leads to a rerun or a halt (`wrong_results`).
+- **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command may change** while the job runs (`command_updates`).
 - **The script ends the job** (`ending`).
 """
@@ -44,6 +45,7 @@ from everstep.elastic.controller.megatron.ranks_kept import RanksKept
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.megatron.repeated_failures import RepeatedFailures
 from everstep.elastic.controller.megatron.replacements import Replacements
+from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.script_errors import ScriptErrors
 from everstep.elastic.controller.megatron.shortage import Shortage
@@ -84,6 +86,7 @@ from everstep.elastic.protocol.messages import (
     RankStarted,
     RecoveryChecked,
     RecoveryPhase,
+    RollbackRequested,
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
@@ -125,12 +128,13 @@ class MegatronJob(Job):
         self._checks = RecoveryChecks(self, inputs.shape.workers)
         self._states = MegatronStates(self, saves, checkpoints, self._checks)
         self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
-        self._search = SnapshotSearch(self, self._states)
+        self._search = SnapshotSearch(self, self._states, saves)
         self._terminations = Terminations(self, self._states)
         self._replacements = Replacements(self)
         self._refusal = GuestRefusal(rules.why_no_guests)
         self._repeats = RepeatedFailures(self, self._states, self._errors, self._refusal, self._end)
-        self._results = WrongResults(self, self._states, self._end)
+        self._rollbacks = Rollbacks(self, self._states, self._end)
+        self._results = WrongResults(self, self._states, self._end, self._rollbacks)
         self._shortage = Shortage(self, self._states, self._terminations, self._end)
         self._calibration = GuestCalibration(self)
         self._memory = MemoryReadings(self)
@@ -275,7 +279,7 @@ class MegatronJob(Job):
         return self.plan is not None and member in self.plan.guest_members
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """Record a wrong result that Megatron's rerun state machine found.
+        """Record a wrong result that the ranks have found.
 
         `complete_if_done` acts on the report. The report is accepted even if an unrelated recovery
         has begun, because a recovery restarts all ranks and none would report the result again.
@@ -287,9 +291,9 @@ class MegatronJob(Job):
         if not result or anomaly.generation != max(self.plans):
             return result
         cause = f"{describe(anomaly)}: {anomaly.reason}"
-        if anomaly.remedy in (Remedy.REDO, Remedy.ROLLBACK):
+        if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK):
             self._restart_for = cause
-        result += self._results.remedy(anomaly, cause)
+        result += self._results.remedy(anomaly, cause, is_attempt=self._in_place.is_attempt)
         return result + self._cut_pause_short(now)
 
     def _cut_pause_short(self, now: float) -> list[Effect]:
@@ -309,11 +313,12 @@ class MegatronJob(Job):
         self._pauses.recall(journaled)
         self._states.recall(journaled)
         self._errors.recall(journaled, self.plans.keys())
+        result = self._rollbacks.recall(journaled)
         if not self.plans:
-            return []
+            return result
         self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         self._repeats.require_memory()
-        result = self._refusal.recall(self.plans, statuses, journaled)
+        result += self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
             if not self._is_guest(status.member):
                 self._memory.record(status.memory)
@@ -390,8 +395,8 @@ class MegatronJob(Job):
             return "an update changes the command"
         if self.attempts.expects_repeat or self._errors.raised_in(latest):
             return "only new processes can show whether the error repeats"
-        if self._results.awaits_rerun:
-            return "a step with a suspect result is rerun"
+        if why := self._results.why_new_processes:
+            return why
         if not self._states.snapshots_are_on:
             return "the job takes no snapshots"
         return self._checks.why_new_processes
@@ -476,17 +481,26 @@ class MegatronJob(Job):
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result
+        if not (self._results.awaits_rerun or self._next_trial):
+            self._rollbacks.take_request()
+        self._rollbacks.aim()
         if (waits := self._search.wait(now)) is not None:
             if not self._search.is_blind(now):
                 return result + waits
             self._end.begin("halted", self.saves.location_fails)
             return result + self._end.finish(None)
+        if (decided := self._rollbacks.decide()) is not None:
+            return result + decided + self.plan_now(now)
         state = self._states.to_load()
         if isinstance(state, NoPlan):
             if self.ending is None:
                 self._end.begin("halted", self.failures.with_first_failure(state.reason))
             return result + self._end.finish(None)
-        result += self.updates.record_commit(state.step)
+        return result + self._plan_from(state, now)
+
+    def _plan_from(self, state: State, now: float) -> list[Effect]:
+        """Make the plan whose ranks load `state`, or else wait or end the job."""
+        result = self.updates.record_commit(state.step)
         result += self._repeats.judge_errors(state, now)
         if not self._falls_back:
             result += self._repeats.judge_recoveries()
@@ -497,7 +511,8 @@ class MegatronJob(Job):
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
         is_leaving = self._terminations.hold_all_copies(state.holders)
-        if is_leaving and (order := self._states.write(state, now)):
+        needs_copy = is_leaving or self._rollbacks.abandons_checkpoint(state)
+        if needs_copy and (order := self._states.write(state, now)):
             return result + order
         if self.ending is not None and self._save_fails_again:
             return result + self._end.by_writing(state, self.attempts.describe(), now)
@@ -550,7 +565,7 @@ class MegatronJob(Job):
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
-        plan, result = self._in_place.close(plan, now)
+        plan, result = self._in_place.close(self._rollbacks.hand_to(plan), now)
         self._results.carry_over(plan)
         result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
         self.saves.discard_steps(plan.generation, plan.resume_step)
@@ -581,8 +596,13 @@ class MegatronJob(Job):
     # Changes while the job trains.
 
     def running_checks(self) -> Sequence[Check]:
-        """Return the checks of the guests' speed, of whether waiting GPUs pay, and of spares."""
-        return self._calibration.calibrate, self._pauses.reconsider, self._warm_ups.order
+        """Return the checks of requests, of the guests' speed, of waiting GPUs and of spares."""
+        checks = self._calibration.calibrate, self._pauses.reconsider, self._warm_ups.order
+        return checks if self._results.awaits_rerun else (self._rollbacks.stop_for_request, *checks)
+
+    def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
+        """Queue a request from `everstep rollback`."""
+        return self._rollbacks.record_request(request)
 
     def pays(self, before: float, after: float, now: float) -> bool:
         """Weigh a gain in throughput against the measured pause and the failure rate."""

@@ -172,7 +172,7 @@ class RecoveryChecks:
             it
             for it in loadable
             if it.holders and it.snapshot and it.snapshot.generation == origin.generation
-            if it.step >= committed and it.step + 1 in known
+            if it.step >= committed and it.step + 1 in known and not plan.skips(it.step + 1)
             # A repeated step gets its batch from the latest plan.
             if _deferral(origin).at(it.step + 1) == _deferral(before).at(it.step + 1)
         )

@@ -8,6 +8,8 @@ trained under plain torchrun between two launches of the job.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
@@ -31,13 +33,13 @@ def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
 
 
 class CorruptSteps:
-    """The steps whose weights were found to be corrupt after they had been committed."""
+    """The steps that a rollback has abandoned after they had been committed."""
 
     def __init__(self, journaled: Journaled) -> None:
         self._entries = journaled.of(StepsCorruptEntry)
 
     def include(self, generation: int, step: int) -> bool:
-        """Return whether the checkpoint of `step` from plan `generation` has corrupt weights."""
+        """Return whether the checkpoint of `step` from plan `generation` was abandoned."""
         return any(
             generation <= entry.generation and entry.step <= step <= entry.last_step
             for entry in self._entries
@@ -65,9 +67,15 @@ class MegatronSaves(Saves):
         """The checkpoint with the most steps."""
         return max(self._usable, default=None)
 
-    def newest_before(self, step: int) -> CheckpointId | None:
-        """Return the latest checkpoint that has at most `step` steps."""
-        return max((saved for saved in self._usable if saved.step < step), default=None)
+    @property
+    def usable(self) -> list[CheckpointId]:
+        """The checkpoints that the job may load, newest first."""
+        return sorted(self._usable, reverse=True)
+
+    def forget_deleted(self, found: Collection[int]) -> None:
+        """Forget the checkpoints that Megatron's retention has deleted, given the steps on disk."""
+        newest = max(found, default=-1)
+        self._complete -= {it for it in self._complete if it.step < newest and it.step not in found}
 
     def holds(self, after: int) -> bool:
         """Return whether a checkpoint of a later step than `after` exists."""

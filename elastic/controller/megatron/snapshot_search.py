@@ -16,6 +16,7 @@ import math
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Effect, FindSnapshots, SnapshotsFound
 from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import State, newest_state, states_in_memory
@@ -30,8 +31,8 @@ LOOK_SECONDS = 5.0
 class SnapshotSearch:
     """What `job` knows of the snapshots that are not complete in its agents' memory."""
 
-    def __init__(self, job: Job, states: MegatronStates) -> None:
-        self._job, self._states = job, states
+    def __init__(self, job: Job, states: MegatronStates, saves: MegatronSaves) -> None:
+        self._job, self._states, self._saves = job, states, saves
         self.is_waiting = False
         """Whether the search has held up the latest attempt to plan."""
         self._rules = rules_of(job.shape)
@@ -43,11 +44,13 @@ class SnapshotSearch:
         self._accounted_for = 0
         """The latest plan for which a node of every shard has reported."""
         self._rolled_back = 0, 0
-        """The generation that last left corrupt weights behind, and the first corrupt step."""
+        """The generation that last rolled back, and the first step that it abandoned."""
 
     def record_found(self, found: SnapshotsFound) -> None:
         """Record what the leader has found on disk."""
         self._on_disk, self._is_looking = found, False
+        if self._states.rollback:
+            self._saves.forget_deleted(found.checkpoints)
 
     def is_blind(self, now: float) -> bool:
         """Return whether the disk has been unreadable for checkpoint.timeout_seconds."""
@@ -71,7 +74,8 @@ class SnapshotSearch:
             step = -1
         if states.rollback:
             self._rolled_back = job.generation, states.rollback[0]
-        may_lose = (self._may_have_trained_on(best) or lost_steps > 0) and not states.rollback
+        goes_back = states.rollback is not None and states.rollback[0] <= states.committed
+        may_lose = (self._may_have_trained_on(best) or lost_steps > 0) and not goes_back
         if best and best.holders and not may_lose:
             self._is_looking = False
             return None
@@ -125,13 +129,15 @@ class SnapshotSearch:
         return []
 
     def _was_skipped(self, step: int) -> bool:
-        """Return whether a checkpoint of `step` may be a damaged or corrupt one.
+        """Return whether a checkpoint of `step` may be a damaged or abandoned one.
 
         Those stay in --save until the ranks have loaded another state.
         """
         job, (generation, corrupt_since) = self._job, self._rolled_back
+        plan = job.plan if not job.has_trained else None
         return (
             (job.ran < generation and step >= corrupt_since)
+            or bool(plan and plan.snapshots and plan.resume_step <= step < plan.snapshots.abandoned)
             or self._states.corrupt.include(0, step)
             or any(job.saves.is_excluded(CheckpointId(step, n)) for n in range(job.generation))
         )

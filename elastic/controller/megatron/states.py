@@ -62,7 +62,7 @@ class MegatronStates:
         """The last committed step that is known from earlier generations or leaders."""
         self.first_step = rules.first_step
         self.rollback: tuple[int, str] | None = None
-        """The first step whose state is corrupt, and the reason."""
+        """The first step that the next plan may not load, and the reason."""
         self.corrupt = CorruptSteps(Journaled())
         """The steps that earlier leaders found to be corrupt."""
         self.snapshots_are_on = True
@@ -112,6 +112,10 @@ class MegatronStates:
 
     def loadable(self) -> list[State]:
         """Return all snapshots and checkpoints that new ranks could load."""
+        return self.before(self.rollback[0] if self.rollback else sys.maxsize)
+
+    def before(self, step: int) -> list[State]:
+        """Return the usable snapshots and checkpoints that do not include `step`."""
         job = self._job
         agents, reported = job.members.agents, job.quiescence.snapshots
         in_memory = states_in_memory({n: held for n, held in reported.items() if n in agents})
@@ -122,11 +126,8 @@ class MegatronStates:
             and (state.folder or state.snapshot.generation in job.plans)
             and self.is_valid(state)
         ]
-        sound_before = self.rollback[0] if self.rollback else sys.maxsize
-        states = [state for state in snapshots if state.step < sound_before]
-        if (checkpoint := self._saves.newest_before(sound_before)) is not None:
-            states.append(State(checkpoint.step, checkpoint=checkpoint))
-        return states
+        checkpoints = [State(saved.step, checkpoint=saved) for saved in self._saves.usable]
+        return [state for state in (*snapshots, *checkpoints) if state.step < step]
 
     def is_valid(self, state: State) -> bool:
         """Return whether a snapshot is not rolled back, corrupt, damaged or known to lack state."""

@@ -1,7 +1,7 @@
 """What a job on Megatron's loop does about a wrong result. This module is pure.
 
-The ranks name the remedy: rerun the step, roll back, or halt. A rerun passes from plan to plan
-until its step is committed. A rollback only rules out steps, and `states` chooses among the rest.
+The ranks name the remedy: rerun the step, skip it, roll back, or halt. A rerun passes from plan to
+plan until its step is committed or given up. `rollbacks` carries out skips and rollbacks.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import dataclasses
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
+from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
-from everstep.elastic.protocol.journal.training import StepsCorruptEntry
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Anomaly,
 )
@@ -24,10 +24,12 @@ RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Me
 
 
 class WrongResults:
-    """The reruns and rollbacks of `job`."""
+    """The responses to the anomalies of `job`."""
 
-    def __init__(self, job: Job, states: MegatronStates, end: MegatronEnding) -> None:
-        self._job, self._states, self._end = job, states, end
+    def __init__(
+        self, job: Job, states: MegatronStates, end: MegatronEnding, rollbacks: Rollbacks
+    ) -> None:
+        self._job, self._states, self._end, self._rollbacks = job, states, end, rollbacks
         self._is_rerunning = False
 
     @property
@@ -41,39 +43,67 @@ class WrongResults:
         plan = self._job.plan
         return plan.pending_rerun if plan and self._is_rerunning else None
 
-    def remedy(self, anomaly: Anomaly, cause: str) -> list[Effect]:
-        """Have the next plan rerun the step or roll back, or else begin to end the job."""
+    @property
+    def why_new_processes(self) -> str:
+        """The reason why the next plan's rerun may use no process that has run the script, or "".
+
+        A job that reruns every spike cannot afford a restart for each. But a NaN may linger in a
+        process.
+        """
         job = self._job
-        result: list[Effect] = []
-        if anomaly.remedy is Remedy.REDO:
-            # After a transient error, the same GPUs rerun the step.
-            suspects = anomaly.suspects if anomaly.is_open else ()
-            job.pending_reruns.open = PendingRerun(
-                anomaly.step, anomaly.kind, suspects, has_moved=False
-            )
-        elif anomaly.remedy is Remedy.ROLLBACK:
-            self._states.rollback = anomaly.sound_before, cause
-            # Megatron's tracker may name a checkpoint of these steps, which no start may load.
-            result.append(
-                StepsCorruptEntry(
-                    generation=anomaly.generation, step=anomaly.sound_before, last_step=anomaly.step
+        if (rerun := job.pending_reruns.open or self._rerun) is None:
+            return ""
+        is_spike = rerun.kind in (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+        if is_spike and job.anomalies.settings.has_policy:
+            return ""
+        return "a step with a suspect result is rerun"
+
+    def remedy(self, anomaly: Anomaly, cause: str, *, is_attempt: bool) -> list[Effect]:
+        """Have the next plan rerun the step, skip it or roll back, or else begin to end the job.
+
+        `is_attempt` says that the ranks have kept their processes, and have yet to commit a step.
+        """
+        is_corrupt = (
+            anomaly.kind is AnomalyKind.WEIGHTS or anomaly.diagnosis is Diagnosis.PERSISTENT
+        )
+        match anomaly.remedy:
+            case Remedy.REDO if not self._rollbacks.is_under_way:
+                # The same GPUs rerun a step after a transient error, or if a kept process may
+                # have caused it.
+                was_rerun = self._job.plans[anomaly.generation].pending_rerun is not None
+                may_blame = anomaly.is_open and (was_rerun or not is_attempt)
+                suspects = anomaly.suspects if may_blame else ()
+                self._job.pending_reruns.open = PendingRerun(
+                    anomaly.step, anomaly.kind, suspects, has_moved=False
                 )
-            )
-            if not job.anomalies.may_roll_back(anomaly.step):
-                settings = job.anomalies.settings
-                self._end.begin(
-                    "halted",
-                    f"{cause}, after {settings.max_rollbacks} rollbacks within "
-                    f"{settings.rollback_window_steps} steps; the weights were last known to be "
-                    f"intact after iteration {anomaly.sound_before}, and the next start loads no "
-                    "later checkpoint; raise rerun.max_rollbacks to continue",
+            case Remedy.ROLLBACK if is_corrupt:
+                return self._leave_corrupt_weights(anomaly, cause)
+            case Remedy.SKIP | Remedy.ROLLBACK:
+                self._job.pending_reruns.open, self._is_rerunning = None, False
+                self._rollbacks.record_bad_data(anomaly, cause)
+            case Remedy.HALT:
+                self._rollbacks.rule_out(anomaly.step, cause)
+                is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
+                outcome = (
+                    "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
                 )
-        elif anomaly.remedy is Remedy.HALT:
-            self._states.rollback = anomaly.step, cause
-            is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
-            outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
-            self._end.begin(outcome, cause)
-        return result
+                self._end.begin(outcome, cause)
+            case _:
+                pass
+        return []
+
+    def _leave_corrupt_weights(self, anomaly: Anomaly, cause: str) -> list[Effect]:
+        """Roll back without skipping any data, which is not to blame."""
+        if not self._job.anomalies.may_roll_back(anomaly.step):
+            settings = self._job.anomalies.settings
+            self._end.begin(
+                "halted",
+                f"{cause}, after {settings.max_rollbacks} rollbacks within "
+                f"{settings.rollback_window_steps} steps; the weights were last known to be "
+                f"intact after iteration {anomaly.sound_before}, and the next start loads no "
+                "later checkpoint; raise rerun.max_rollbacks to continue",
+            )
+        return self._rollbacks.abandon(anomaly.sound_before, anomaly.step, cause)
 
     def restricting(self, situation: Situation) -> Situation:
         """Keep guests and the suspected GPUs out of a rerun."""
@@ -105,4 +135,5 @@ class WrongResults:
     def recall(self) -> None:
         """Find out whether a rerun is under way, once a new leader knows the committed step."""
         rerun = self._job.plan.pending_rerun if self._job.plan else None
-        self._is_rerunning = rerun is not None and self._states.committed < rerun.step
+        is_open = rerun is not None and self._states.committed < rerun.step
+        self._is_rerunning = is_open and not self._rollbacks.is_under_way
