@@ -638,6 +638,7 @@ class Job(ABC):
             silent=self.quiescence.lost,
             idle=self.members.idle,
             is_resized=self.scaling.is_resized(self.shape),
+            bad_nodes=self.members.nodes_on(self.shape.bad_hosts),
         )
 
     def _quarantined(self, now: float) -> frozenset[DeviceId]:

@@ -6,7 +6,7 @@ its agent lists it as ready.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from types import MappingProxyType
 
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
@@ -144,6 +144,13 @@ class Membership:
     def degraded(self) -> frozenset[DeviceId]:
         """Return the GPUs that agents report as degraded, which are used only as a last resort."""
         return frozenset(device for agent in self._agents.values() for device in agent.degraded)
+
+    def nodes_on(self, hosts: Sequence[str]) -> tuple[int, ...]:
+        """Return the nodes that run on these hosts, in the order of the hosts."""
+        if not hosts:
+            return ()
+        nodes = {agent.host: node for node, agent in self._agents.items()}
+        return tuple(nodes[host] for host in hosts if host in nodes)
 
     @property
     def has_agent(self) -> bool:

@@ -35,12 +35,15 @@ class Start:
         return has_workers and saves.is_listed and not self._awaits_spares(planner)
 
     def _awaits_spares(self, planner: Planner) -> bool:
-        """Return whether spares are still starting, and NVLink domains make the job need them."""
+        """Return whether spares are still starting, and bad nodes or NVLink domains need them."""
         members = self._members
         if not members.may_grow and all(agent.ready for agent in members.agents.values()):
             return False
         # The answer takes long in a large job, and each ready worker raises the question again.
-        self._needs_spares = self._needs_spares or planner.needs_spares(members.preferred)
+        if not self._needs_spares:
+            bad = set(members.nodes_on(planner.shape.bad_hosts))
+            uses_bad = any(device.node in bad for device in members.preferred.values())
+            self._needs_spares = uses_bad or planner.needs_spares(members.preferred)
         return self._needs_spares
 
     def without_late_workers(

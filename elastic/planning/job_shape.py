@@ -245,6 +245,8 @@ class JobShape:
     scaling: ReplicaRange | None = None
     frozen: tuple[AtomSizes, ...] = ()
     """The numbers of frozen parameters, structured like `sizes`. Empty if nothing is frozen."""
+    bad_hosts: tuple[str, ...] = ()
+    """The hosts whose hardware failed in earlier jobs, the worst first."""
 
     @property
     def most_replicas(self) -> int:

@@ -113,6 +113,8 @@ class Planner(ABC):
         Such GPUs are used if there is no plan without them. If no plan is possible at all, the
         result explains why the job cannot continue even with all GPUs.
         """
+        if full := self._plan_without_bad_nodes(situation, make):
+            return full
         shape = self.shape
         wanted = make(shape, situation)
         if (
@@ -137,6 +139,21 @@ class Planner(ABC):
             if isinstance(plan, Plan):
                 return _with_avoided(plan, situation, wanted.reason)
         return plan
+
+    def _plan_without_bad_nodes(
+        self, situation: Situation, make: Callable[[JobShape, Situation], Plan | NoPlan]
+    ) -> Plan | None:
+        """Return a plan with all of the job's ranks that keeps bad nodes as spares, if any."""
+        nodes = situation.bad_spares(self.shape.workers)
+        while nodes:
+            plan = make(self.shape, situation.without_nodes(set(nodes)))
+            if isinstance(plan, Plan) and len(plan.placement) == self.shape.workers:
+                names = ", ".join(few(f"node{node}" for node in nodes))
+                why = f"nodes that failed in earlier jobs are spares ({names})"
+                return replace(plan, reason=f"{plan.reason}; {why}")
+            # The other GPUs do not form whole groups. A recovery has time for only a few tries.
+            nodes = nodes[: len(nodes) // 2]
+        return None
 
     def newcomers(self, situation: Situation, present: Plan) -> tuple[Member, ...]:
         """Return the idle workers that a new plan would use, if such a plan pays off."""

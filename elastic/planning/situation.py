@@ -15,10 +15,12 @@ The planner avoids these kinds of GPUs:
   takes its position.
 - An *asked* GPU leaves at the request of someone who can wait. It stays if the job would end
   otherwise, and it is kept before any quarantined or other leaving GPU.
+- The GPUs of a *bad* node, which failed in an earlier job, stay spares while that costs no rank.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, field, fields, replace
 from operator import attrgetter
@@ -90,6 +92,8 @@ class Situation:
     is_resized: bool = False
     """Whether the job's size differs from that of the previous plan. If no rank is vacant, the
     plan's explanation then omits the added or removed ranks, which would read like failures."""
+    bad_nodes: tuple[int, ...] = ()
+    """The nodes whose hardware failed in earlier jobs, the worst first."""
 
     @property
     def previous(self) -> Plan | None:
@@ -108,6 +112,24 @@ class Situation:
         if not avoided:
             return self.workers
         return {device: member for device, member in self.workers.items() if device not in avoided}
+
+    def bad_spares(self, ranks: int) -> list[int]:
+        """Return the idle bad nodes, the worst first, without which `ranks` workers remain."""
+        if not self.bad_nodes:
+            return []
+        gpus = Counter(device.node for device in self.admitted)
+        busy = {member.device.node for member in self.previous.members} if self.previous else ()
+        surplus, spares = gpus.total() - ranks, []
+        for node in self.bad_nodes:
+            if node not in busy and 0 < gpus[node] <= surplus:
+                surplus -= gpus[node]
+                spares.append(node)
+        return spares
+
+    def without_nodes(self, nodes: Set[int]) -> Situation:
+        """Return a copy of this planner input that gives these nodes no work."""
+        devices = (device for device in self.workers if device.node in nodes)
+        return replace(self, leaving=self.leaving.union(devices))
 
     def without_quarantine(self) -> Situation:
         """Return a copy of this planner input that allows the use of quarantined GPUs."""
