@@ -205,6 +205,7 @@ class AgentMachine:
         self._rack = rack
         self._host = host
         self._fabrics: dict[DeviceId, str] = {}
+        self._gpus: dict[DeviceId, str] = {}
         self._parts = parts
         failures = Counter() if failures is None else failures
         self.devices = NodeDevices(
@@ -242,6 +243,7 @@ class AgentMachine:
             self._host,
             self._drains_since,
             self._fabric,
+            tuple(self._gpus.items()),
         )
 
     @property
@@ -524,9 +526,12 @@ class AgentMachine:
         assert is_alive, f"{member} ended, and wrote {type(message).__name__}"
         match message:
             case Ready(accelerator=accelerator, defect=defect):
+                if accelerator:
+                    self._gpus[member.device] = accelerator
                 if defect:
                     signal = Fenced(*member, FaultKind.SDC, defect, Scope.DEVICE)
-                    return self.devices.kill(member, signal)
+                    # The journal needs the GPU's UUID before its failure.
+                    return [events.Write(self.record), *self.devices.kill(member, signal)]
                 self._fabrics[member.device] = message.fabric
                 self.devices.mark_ready(member)
                 known = [events.Identify(member.device, accelerator)] if accelerator else []

@@ -148,6 +148,9 @@ class HealthConfig(Settings):
     policy: Text | None = None
     """File whose rows override the built-in rules for hardware errors (docs/hardware.md). The file
     must exist on every node. An unknown name or severity is rejected before the job starts."""
+    bad_nodes_file: Text | None = None
+    """File in which jobs record the nodes whose hardware failed (docs/bad-nodes.md). Later jobs
+    keep these nodes as spares. If null, the variable EVERSTEP_BAD_NODES may name the file."""
     extra_checks: tuple[Text, ...] = ()
     """Your own node health checks, each as `package.module:callable`. The module must exist on
     every node. `GPUHealthCheck` of nvidia-resiliency-ext works unchanged.

@@ -11,7 +11,7 @@ import os
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -31,17 +31,21 @@ from everstep.elastic.controller.updates import NO_STAGING, Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
+from everstep.elastic.leader.bad_node_log import BadNodeLog
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.journal.encoding import encode_entry
-from everstep.elastic.protocol.journal.entry import FORMAT
+from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.run_files.bad_nodes import find_file
 from everstep.elastic.run_files.journal import Listener, Recorder
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.run_files.run_dir import JOURNAL, reopen
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
 from everstep.health.events import DeviceId
@@ -150,7 +154,7 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         kube_node=kube_node,
         has_snapshots=run.has_snapshots,
         rack=rack_of(os.environ) if run.has_snapshots else "",
-        host_name=kube_node or socket.gethostname(),
+        host_name=kube_node or os.environ.get("SLURMD_NODENAME") or socket.gethostname(),
         save=run.save,
         save_seconds=run.checkpoint.timeout_seconds,
     )
@@ -191,21 +195,29 @@ def make_candidate(
     run: RunSpec, store: Store, name: str, listener: Listener, clock: JobClock
 ) -> Candidate:
     """Create a controller that competes for leadership, and writes the run's files as leader."""
-    checkpoint = run.checkpoint
+    checkpoint, shape, bad_nodes = run.checkpoint, run.shape, None
+    if path := find_file(run.health.bad_nodes_file):
+        bad_nodes = BadNodeLog(path, run.job, load_rules(run.health.policy))
+        shape = replace(shape, bad_hosts=bad_nodes.hosts(clock.now()))
 
     def make_controller(recorded: JobSnapshot, now: float) -> Controller:
         devices = cluster_devices(len(run.all_nodes), run.cluster.devices_per_node)
         return Controller(
-            run.shape, devices, run.health, now, recorded, checkpoint, run.rerun, run.staging
+            shape, devices, run.health, now, recorded, checkpoint, run.rerun, run.staging
         )
 
     def open_recorder(controller: Controller) -> Recorder:
+        def listen(entry: JournalEntry | StepLine) -> None:
+            listener(entry)
+            if bad_nodes and isinstance(entry, FailureEntry | StragglerEntry):
+                bad_nodes.add(entry, recorder.journaled)
+
         faults = tuple(fault.id for fault in run.faults)
         recorder = Recorder(
             run.run_dir,
             run.job,
             controller.plans,
-            listener,
+            listen,
             faults,
             run.inputs,
             FollowedDir(run.run_dir).open_file,

@@ -39,6 +39,7 @@ from everstep.elastic.protocol.journal.failures import (
     FaultInjectedEntry,
     FaultNotInjectedEntry,
     ForkServerLostEntry,
+    StragglerEntry,
 )
 from everstep.elastic.protocol.journal.job import (
     DamagedFileEntry,
@@ -129,6 +130,8 @@ class Recorder:
         self.has_plan = self._is_restarted = False
         self._damage: list[str] = []
         self._hosts: dict[str, str] = {}
+        # The UUID of each GPU, by host and device.
+        self._gpus: dict[tuple[str, str], str] = {}
         for entry in self._read_journal():
             self._remember(entry)
         self._ready: dict[int, tuple[str, ...]] = {}
@@ -180,15 +183,21 @@ class Recorder:
                     self.add_entry(at, FaultNotInjectedEntry(fault=fault))
                 self.add_entry(at, FinishEntry(outcome=outcome, reason=reason))
             case AgentRecord():
-                ready = tuple(str(member) for member in seen.ready)
-                if self._ready.get(seen.node) != ready:
-                    self._ready[seen.node] = ready
-                    host = seen.host or UNSET
-                    self.add_entry(at, WorkersReadyEntry(node=seen.node, ready=ready, host=host))
+                self._record_workers(at, seen)
             case NodeProgress():
                 for report in seen.reports:
                     if isinstance(report, StepDone):
                         self._write_steps(self._steps.add_report(report, revision))
+
+    def _record_workers(self, at: float, agent: AgentRecord) -> None:
+        node, host, ready = agent.node, agent.host, tuple(map(str, agent.ready))
+        gpus = {str(d): uuid for d, uuid in agent.gpus if self._gpus.get((host, str(d))) != uuid}
+        if gpus or self._ready.get(node) != ready:
+            self._ready[node] = ready
+            entry = WorkersReadyEntry(
+                node=node, ready=ready, host=host or UNSET, gpus=gpus or UNSET
+            )
+            self.add_entry(at, entry)
 
     def record_missed_faults(self, at: float, seen: object) -> None:
         """Write to the journal any injected faults that a message reports and the journal lacks."""
@@ -208,9 +217,11 @@ class Recorder:
     def add_entry(self, at: float, entry: JournalEntry) -> None:
         """Add one entry to the journal, and pass it to the listener."""
         entry = replace(entry, at=at)
-        if isinstance(entry, FailureEntry) and entry.device:
+        if isinstance(entry, FailureEntry | StragglerEntry) and entry.device:
             # Another start of the job may give the node's number to another host.
-            entry = replace(entry, host=self._hosts.get(entry.device.partition("/")[0], UNSET))
+            host = self._hosts.get(entry.device.partition("/")[0], "")
+            gpu = self._gpus.get((host, entry.device), UNSET)
+            entry = replace(entry, host=host or UNSET, gpu=gpu)
         self._remember(entry)
         self._add_line(self._journal_file, encode_entry(entry), self._revision)
         self._listener(entry)
@@ -276,6 +287,7 @@ class Recorder:
         match entry:
             case WorkersReadyEntry(host=str(host)):
                 self._hosts[f"node{entry.node}"] = host
+                self._gpus |= {(host, device): uuid for device, uuid in (entry.gpus or {}).items()}
             case FaultInjectedEntry():
                 self._injected.add(entry.fault)
             case ResumedEntry():

@@ -1,21 +1,35 @@
-"""``everstep health check``, which tests the GPUs of this host."""
+"""``everstep health``, which tests the GPUs of this host and lists the site's bad nodes."""
 
 from __future__ import annotations
 
+import json
+import time
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from everstep.trainer.cli.options import AsJson, refuse
 from everstep.trainer.views.console import console
 
+if TYPE_CHECKING:
+    from everstep.elastic.run_files.bad_nodes import NodeRecord
+
+BadNodesFile = Annotated[
+    Path | None,
+    typer.Option(
+        help="The file of bad nodes. The default is $EVERSTEP_BAD_NODES.", show_default=False
+    ),
+]
+
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 
 
 @app.callback()
 def _health() -> None:
-    """Test the GPUs of this host."""
+    """Test this host's GPUs, and list bad nodes."""
 
 
 @app.command()
@@ -57,9 +71,6 @@ def check(
     The exit code is 0 if all is healthy, 1 if something is slow, 2 if a test failed, and 3 if
     nothing could be tested.
     """
-    import json
-    from dataclasses import asdict
-
     from rich.table import Table
 
     from everstep.trainer.burn_in.findings import Finding
@@ -101,3 +112,54 @@ def check(
             table.add_row(finding.check, finding.device, finding.outcome, finding.detail)
         console().print(table)
     raise typer.Exit(code)
+
+
+@app.command()
+def bad_nodes(
+    file: BadNodesFile = None,
+    names: Annotated[
+        bool, typer.Option("--names", help="Print only the nodes' names, separated by commas.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """List the nodes whose hardware failed in the last 30 days, the worst first.
+
+    For example: `sbatch --exclude="$(everstep health bad-nodes --names)" job.sh`
+    """
+    path, hosts = _read_bad_nodes(file)
+    if as_json:
+        typer.echo(json.dumps(hosts, default=asdict))
+    elif names:
+        typer.echo(",".join(hosts))
+    else:
+        lines = (str(record) for records in hosts.values() for record in records)
+        typer.echo("\n".join(lines) or f"{path} lists no bad nodes.")
+
+
+@app.command()
+def forget(
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE...", help="The repaired nodes.")],
+    file: BadNodesFile = None,
+) -> None:
+    """Take repaired nodes off the list of bad nodes. The file keeps their history."""
+    from everstep.elastic.run_files.bad_nodes import REPAIRED, NodeRecord, append_records
+
+    path, hosts = _read_bad_nodes(file)
+    if unknown := [node for node in nodes if node not in hosts]:
+        refuse(f"{path} does not list {', '.join(unknown)}. See `everstep health bad-nodes`.")
+    try:
+        append_records(path, (NodeRecord(node, time.time(), REPAIRED) for node in nodes))  # noqa: TID251
+    except OSError as error:
+        refuse(f"{path} cannot be written: {error.strerror}.")
+    typer.echo(f"Marked {', '.join(nodes)} as repaired, for jobs that start from now on.")
+
+
+def _read_bad_nodes(file: Path | None) -> tuple[Path, dict[str, list[NodeRecord]]]:
+    from everstep.elastic.run_files.bad_nodes import VARIABLE, find_file, read_bad_nodes
+
+    if (path := find_file(file)) is None:
+        refuse(f"No file of bad nodes is named. Set {VARIABLE}, or pass --file.")
+    try:
+        return path, read_bad_nodes(path, time.time(), partial(typer.echo, err=True))  # noqa: TID251
+    except OSError as error:
+        refuse(f"{path} cannot be read: {error.strerror}.")

@@ -308,7 +308,7 @@ app.command(context_settings={"ignore_unknown_options": True})(hosts.slurm)
 checkpoint.command()(export)
 app.add_typer(model, name="model", help="Check that a model can be trained with uneven shards.")
 app.add_typer(data, name="data", help="Tokenize text into datasets, and inspect them.")
-app.add_typer(health, name="health", help="Test the GPUs of this host.")
+app.add_typer(health, name="health", help="Test this host's GPUs, and list bad nodes.")
 app.add_typer(checkpoint, name="checkpoint", help="List, verify, export and remove checkpoints.")
 
 

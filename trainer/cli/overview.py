@@ -30,7 +30,7 @@ GROUPS: Final = {
         "slurm": "Print a Slurm batch script that survives lost nodes.",
         "agent": "Run one node of a multi-node job.",
         "controller": "Run a controller, which coordinates a job's recoveries.",
-        "health": "Test the GPUs of this host.",
+        "health": "Test this host's GPUs, and list bad nodes.",
     },
     "Prepare for failures": {
         "plan": "Preview how a job would continue after losing GPUs.",

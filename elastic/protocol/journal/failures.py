@@ -58,6 +58,8 @@ class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
     """The lines of the worker's log that show the error."""
     host: str | UnsetType = UNSET
     """The host name or Kubernetes node of the GPU or node that failed."""
+    gpu: str | UnsetType = UNSET
+    """The UUID of the GPU that failed."""
 
 
 class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_failed"):
@@ -204,6 +206,10 @@ class StragglerEntry(JournalEntry, frozen=True, kw_only=True, tag="straggler"):
     reason: str
     """A description of the change in speed, with the hardware's reason if there is one: heat, power
     cap, clock, PCIe, NVLink or network port."""
+    host: str | UnsetType = UNSET
+    """The GPU's host name or Kubernetes node."""
+    gpu: str | UnsetType = UNSET
+    """The GPU's UUID."""
 
 
 class DeviceSpeedsEntry(JournalEntry, frozen=True, kw_only=True, tag="device_speeds"):

@@ -70,6 +70,8 @@ class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_re
     """All workers that are ready on the node."""
     host: str | UnsetType = UNSET
     """The node's host name, or the name of its Kubernetes node."""
+    gpus: Mapping[str, str] | UnsetType = UNSET
+    """The UUIDs of the node's GPUs, except for those that an earlier entry has."""
 
 
 class NvlinkDomainEntry(JournalEntry, frozen=True, kw_only=True, tag="nvlink_domain"):

@@ -159,6 +159,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     """The time on the job's clock from which the agent's drain timeout counts."""
     fabric: str = ""
     """The name of the node's NVLink domain, if that may include other nodes."""
+    gpus: tuple[tuple[DeviceId, str], ...] = ()
+    """The UUIDs of the node's GPUs, as far as their workers have reported them."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):
