@@ -32,8 +32,9 @@ from everstep.trainer.model.revisions import has_fixed_microbatches
 
 def job_shape(config: RunConfig) -> JobShape:
     """Return the planner's inputs: sharding units (atoms), parallel sizes, batch size and steps."""
+    left_out = merged(Range(step, step + 1) for step in config.data.leave_out)
     if config.on_megatron_loop:
-        return replace(shape_from_flags(config), scaling=_replica_range(config))
+        return replace(shape_from_flags(config), scaling=_replica_range(config), left_out=left_out)
     validated_metadata(config)
     model, parallel, train = sharded(config), config.parallel, config.train
     stages = [
@@ -65,7 +66,7 @@ def job_shape(config: RunConfig) -> JobShape:
         split_batch_by=SplitBatchBy(config.train.split_batch_by),
         each_replica_reads=config.checkpoint.read == "each",
         optimizer_copies=config.train.optimizer_copies,
-        left_out=merged(Range(step, step + 1) for step in config.data.leave_out),
+        left_out=left_out,
         rules=PlacementRules(
             tensor_across_nodes=config.cluster.tensor_across_nodes is not False,
             least_gain=config.cluster.least_gain,

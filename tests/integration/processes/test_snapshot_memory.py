@@ -262,6 +262,22 @@ def test_an_abort_ends_the_waits_for_a_silent_node_and_keeps_the_own_copy(nodes:
     assert whole(nodes.reader(0)) == state(0)
 
 
+def test_an_older_snapshot_stays_on_both_nodes_until_a_new_one_needs_its_memory(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = nodes.writer()
+    for step in range(SLOTS):
+        take(writer, step)
+    writer.release(2, older=(0,))
+    for server in nodes.servers:
+        server.keep(2, SnapshotId(1, 2))
+    assert nodes.steps() == [[0, 2], [0, 2]]
+    older = weakref.ref(nodes.servers[0]._find(FIRST, 0).memory)
+    monkeypatch.setattr(host_memory, "shortage", lambda _: older() and "It is full.")
+    nodes.writer(2).memory(0, SIZE)
+    assert nodes.steps() == [[2], [0, 2]]
+
+
 def test_too_little_memory_is_refused_and_is_no_lost_connection(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

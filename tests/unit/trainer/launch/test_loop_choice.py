@@ -127,6 +127,22 @@ def test_a_released_run_in_save_stays_on_eversteps_loop(machine):
     assert machine.loop() == machine.loop(is_dry_run=True) == "everstep"
 
 
+@pytest.mark.parametrize(
+    "setting", ["rerun.on_correct_result=skip_batch", "spike.window=64", "data.leave_out=[5]"]
+)
+def test_a_setting_for_spikes_keeps_only_a_begun_run_on_eversteps_loop(machine, setting):
+    assert machine.loop(setting) == "megatron"
+    machine.has_run(machine.save / "run", {"script": {"loop": "everstep"}})
+    assert machine.loop(setting) == "everstep"
+
+
+@pytest.mark.parametrize("setting", ["rerun.on_correct_result=rollback", "data.leave_out=[5]"])
+def test_skips_are_refused_for_a_script_that_cannot_skip(machine, setting):
+    machine.found = {"why_no_skips": "its loop lacks the flag"}
+    with pytest.raises(ValueError, match=r"cannot skip .* because its loop lacks the flag"):
+        machine.written(setting, loop="megatron")
+
+
 def test_eversteps_checkpoints_in_save_choose_its_loop(machine):
     (machine.save / CheckpointId(9, 1).folder).mkdir(parents=True)
     assert machine.loop(run_dir=machine.folder / "new") == "everstep"

@@ -7,6 +7,7 @@ from itertools import count, islice, product
 import pytest
 
 from everstep.elastic.protocol.deferral import Deferral
+from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
 
@@ -19,6 +20,13 @@ def dealt(replicas, full_counts):
 def test_padding_comes_last_in_each_step_and_repeats_a_microbatch_of_it():
     taken = [dealt(Replicas(4, 3, own), [1, 2]) for own in range(3)]
     assert taken == [[0, 3, 4, 7, 10], [1, 1, 5, 8, 11], [2, 2, 6, 9, 9]]
+
+
+def test_a_skipped_step_discards_a_whole_batch_while_the_others_defer():
+    plan = BatchPlan(deferral=Deferral(1), largest_batch=3, left_out=(Range(1, 2),))
+    replicas = Replicas(3, 2, 0, plan=plan)
+    assert dealt(replicas, [1, 1, 1]) == [0, 2, 4, 5]
+    assert (replicas.padded_count(1), replicas.skipping.padded_count(1)) == (1, 2)
 
 
 @pytest.mark.parametrize(("stages", "interleaved"), [(1, 0), (4, 0), (2, 2), (4, 4), (3, 5)])

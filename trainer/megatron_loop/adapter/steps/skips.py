@@ -47,7 +47,7 @@ def why_no_skips(args: Namespace) -> str:
     source = _loop_source()
     if not _SKIPS.search(source):
         return "this Megatron's training loop lacks --iterations-to-skip"
-    # Megatron 0.13 turns the all-gather on after the first iteration, unless that is skipped.
+    # Up to 0.14, the all-gather is turned on after the first iteration, unless that is skipped.
     if args.overlap_param_gather and not _MOVES_START.search(source):
         return (
             "this Megatron breaks --overlap-param-gather if it skips the first iteration after a "

@@ -1,0 +1,56 @@
+"""data.leave_out skips what stock Megatron skips with --iterations-to-skip, in every layout."""
+
+import pytest
+
+from tests.gpu.megatron_loop import guests
+from tests.gpu.megatron_loop.bridge_jobs import EXACT, STOCK, run_recipe
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_batch_tolerance import (
+    OPTIONS,
+    TOLERANCE,
+    forget_abandoned_samples,
+    trained_on,
+)
+from tests.gpu.megatron_loop.test_reruns_from_memory import saved_iteration
+
+pytestmark = pytest.mark.chaos
+
+
+def check_samples(job, expected):
+    """Assert that the job has run just the `expected` steps, each on its range of samples."""
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert [line["step"] for line in job.run.steps] == list(expected)
+    assert trained_on(job) == {samples.start: set(samples) for samples in expected.values()}
+
+
+def test_virtual_stages_skip_the_first_and_last_iterations_and_still_save(tmp_path):
+    """Stock Megatron would fail to skip here, and would leave out the final checkpoint."""
+    flags = """--num-layers 4 --pipeline-model-parallel-size 2 --train-iters 5 --eval-iters 0
+    --num-virtual-stages-per-pipeline-rank 2 --save saved --save-interval 5"""
+    job = run_job(tmp_path, guests.FLAGS, flags, settings=["data.leave_out=[0,2,4]"], **OPTIONS)
+    check_samples(job, {1: range(8, 16), 3: range(24, 32)})
+    assert saved_iteration(job) == 5
+
+
+def test_a_guest_skips_whole_batches_among_smaller_ones(tmp_path):
+    flags = "--tensor-model-parallel-size 2 --train-iters 7 --eval-iters 0 --samples 400"
+    settings, faults = [*TOLERANCE, "data.leave_out=[3,4]"], [kill(2, "backward", 1)]
+    job = guests.run_with_guests(
+        tmp_path,
+        guests.FLAGS,
+        flags,
+        gpus=4,
+        settings=settings,
+        faults=faults,
+        patches=[forget_abandoned_samples],
+    )
+    assert guests.degrees(job) == [[2, 2], [2, 1]], job.run.output
+    before = {0: range(8), 1: range(8, 16), 2: range(16, 23)}
+    check_samples(job, before | {5: range(39, 46), 6: range(46, 53)})
+
+
+def test_bridge_skips_them_besides_the_recipes_own(stock, tmp_path):
+    own, settings = "train.iterations_to_skip=[2]", ["data.leave_out=[3]"]
+    faults = [kill(4, "backward", heal_at_step=0)]
+    job = run_recipe(tmp_path, EXACT, own, gpus=1, settings=settings, faults=faults)
+    check_same_bits(job, stock(EXACT, "train.iterations_to_skip=[2,4]", **STOCK))
