@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
-from everstep.elastic.controller.controller import Controller
+from everstep.elastic.config.numerics import RerunConfig
+from everstep.elastic.controller.controller import DEFAULT_RERUNS, Controller
 from everstep.elastic.controller.events import (
     Effect,
     Event,
@@ -92,12 +93,15 @@ class MegatronStage:
         runs: bool = True,
         recorder: Recorder | None = None,
         on_disk: tuple[HeldSnapshot, ...] | None = (),
+        reruns: RerunConfig = DEFAULT_RERUNS,
     ) -> None:
         self.shape = shape or shape_of()
         self.devices = devices_of(self.shape, spares=spares)
         self.checkpoints, self.successors = checkpoints, successors
         self.now = 0.0
-        self.on_disk = on_disk
+        self.on_disk, self.reruns = on_disk, reruns
+        self.saved_steps: tuple[int, ...] = ()
+        """The checkpoints that the leader finds in --save."""
         self.effects: list[Effect] = []
         self.memory: defaultdict[int, dict[SnapshotId, set[int]]] = defaultdict(dict)
         self.results: dict[SnapshotId, tuple[StepResult, ...]] = {}
@@ -118,7 +122,7 @@ class MegatronStage:
     def succeed(self) -> None:
         """Another controller takes over, from the store and the journal alone."""
         recorded = read_snapshot(self._stored.values())
-        settings = LIMITS, self.now, recorded, self.checkpoints
+        settings = LIMITS, self.now, recorded, self.checkpoints, self.reruns
         self.controller = Controller(self.shape, self.devices, *settings)
         self._keep(self.controller.begin(self._journaled, self.now))
         if recorded.stop_requested is not None:
@@ -146,7 +150,9 @@ class MegatronStage:
                     ENTRY_DECODER.decode(encode_entry(replace(effect, at=self.now)))
                 )
         if FindSnapshots() in effects and self.on_disk is not None:
-            self._keep(self.controller.handle(SnapshotsFound(self.on_disk), self.now))
+            self._keep(
+                self.controller.handle(SnapshotsFound(self.on_disk, self.saved_steps), self.now)
+            )
 
     def wait(self, seconds: float = 0.25) -> None:
         self.now += seconds

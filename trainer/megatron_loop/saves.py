@@ -18,6 +18,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.interruption import in_background
@@ -56,9 +57,11 @@ class Saves:
         self._folder = SaveFolder(assignment.config.checkpoint.location)
         self.spike_since: Callable[[], int | None] = lambda: None
         """Returns the first step of a loss spike that is not over, if there is one."""
+        self._retained = retained
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
-        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, retained))
+        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, self._is_retained))
+        hooks.attach(MostRecent(self._is_in_spike))
 
     def begin(self, step: int) -> None:
         """Record that a save of `step` begins."""
@@ -100,12 +103,26 @@ class Saves:
     def report_finalized(self) -> None:
         """Tell the controller, in the background, that the pending saves are complete."""
         for step in self.unfinalized if self._assignment.rank == 0 else ():
-            self._reporting.submit(self._report_checkpoint, step)
+            self._reporting.submit(self._report_checkpoint, step, self._is_in_spike())
         self.unfinalized = []
 
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()
+
+    def _is_in_spike(self) -> bool:
+        return self.spike_since() is not None
+
+    def _is_retained(self, iteration: int) -> bool:
+        """Return whether a save must not delete the checkpoint before it, that of `iteration`."""
+        first = self.spike_since()
+        if first is None or not 0 < iteration <= first:
+            return iteration == self._retained
+        self._say(
+            f"The checkpoint of iteration {iteration} is kept until you delete it, because a loss "
+            f"spike has lasted since iteration {first + 1}."
+        )
+        return True
 
     def _agree(self, words: Collection[str]) -> frozenset[str]:
         return self._votes.cast("save", words).result().words
@@ -144,12 +161,14 @@ class Saves:
         # The others wait for the removal here, where no collective can time out.
         self._agree(())
 
-    def _report_checkpoint(self, step: int) -> None:
+    def _report_checkpoint(self, step: int, is_in_spike: bool) -> None:
         assignment, sizes = self._assignment, list[int]()
         self._tidy(lambda: sizes.append(self._folder.size(step)))
         checkpoint = CheckpointId(step, assignment.plan.generation)
         self._link.send(Finalized(checkpoint, assignment.spec.member, sum(sizes)))
-        self._tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
+        # A snapshot on disk may be the last state from before the spike.
+        if not is_in_spike:
+            self._tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
 
     def _say(self, text: str) -> None:
         if self._assignment.rank == 0:

@@ -16,6 +16,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import State
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.elastic.protocol.data_order import merged
@@ -51,7 +52,7 @@ class Rollbacks:
         self._requests: dict[str, RollbackRequested] = {}
         self._answered: set[str] = set()
         self._wanted: _Wanted | None = None
-        self._abandoned = 0
+        self._abandoned = 0 if job.plans else rules_of(job.shape).abandoned
         """The last iteration that was abandoned since the latest plan."""
 
     @property

@@ -126,6 +126,9 @@ class SnapshotSearch:
                 job.tiers.record_saved(checkpoint)
             elif effects := job.saves.record(Finalized(checkpoint, first, 0), now):
                 return effects
+            elif self._states.rollback:
+                # It is older than this run's own checkpoints, as one that torchrun has saved.
+                job.saves.record_known(checkpoint)
         return []
 
     def _was_skipped(self, step: int) -> bool:

@@ -86,7 +86,7 @@ def test_a_tracker_keeps_its_content_if_it_cannot_be_written(tmp_path, name, wri
 @pytest.mark.parametrize(("retained", "seen"), [(None, "4"), (2, "4"), (4, "0")])
 def test_megatrons_retention_does_not_see_the_retained_iteration(tmp_path, retained, seen):
     (tmp_path / TRACKER).write_text("4")
-    with atomic_trackers(retained), open(tmp_path / TRACKER) as file:  # noqa: PTH123
+    with atomic_trackers({retained}.__contains__), open(tmp_path / TRACKER) as file:  # noqa: PTH123
         assert file.read() == seen
 
 
@@ -153,6 +153,25 @@ def test_if_only_the_tracker_fails_the_checkpoint_is_kept_and_not_rewritten(only
     assert only_rank.has_failed(3) and (tmp_path / "iter_0000004").exists()
     only_rank.retry(3, Mock(side_effect=AssertionError))
     assert (tmp_path / TRACKER).read_text() == "4" and only_rank.unfinalized == [3]
+
+
+@pytest.mark.parametrize(("spike_since", "seen"), [(None, "4"), (3, "4"), (4, "0"), (7, "0")])
+def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, spike_since, seen):
+    monkeypatch.setattr(saves, "SaveErrors", errors := Mock())
+    monkeypatch.setattr(saves.hooks, "attach", attach := Mock())
+    monkeypatch.setattr(saves, "in_background", lambda work, _: work())
+    monkeypatch.setattr(saves.files, "remove_up_to", remove_snapshots := Mock())
+    assignment = Mock(rank=0, **{"config.checkpoint.location": str(tmp_path)})
+    own = saves.Saves(assignment, Mock(), Mock(), Mock())
+    own.spike_since = lambda: spike_since
+    (tmp_path / TRACKER).write_text("4")
+    own.begin(7)
+    with atomic_trackers(errors.call_args.args[-1]), open(tmp_path / TRACKER) as file:  # noqa: PTH123
+        assert file.read() == seen
+    attach.call_args.args[0].delete_older(most_recent_k := Mock())
+    own.report_finalized()
+    own.close()
+    assert remove_snapshots.called == most_recent_k.called == (spike_since is None)
 
 
 def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(monkeypatch):

@@ -9,6 +9,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.fewer_replicas import FullJob
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, silence_errors
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads, load_base_model
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import NEEDS_ALL_GPUS
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
@@ -57,6 +58,11 @@ BRIDGE: Final = Feature(
             f"{_SAMPLER}.__init__(total_samples, consumed_samples)": FinishedData.create_sampler
         },
         LoggerHooks: {f"{_TRAINING}.pretrain:setup(state)": LoggerHooks.set_up_bridge},
+        MostRecent: {
+            f"{_TRAINING}.checkpointing:cleanup_old_non_persistent_checkpoint?": (
+                MostRecent.delete_older
+            )
+        },
         Waits: {VALIDATE: Waits.read_bridge_config},
     },
     uses=(

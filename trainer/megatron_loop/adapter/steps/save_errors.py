@@ -24,7 +24,7 @@ class SaveErrors:
     All ranks call `failed` with the save's step and with the error that they saw, if any. The step
     is None if the loss is not a regular checkpoint, but a non-persistent one or the progress log.
     The context `writing` is entered for each part of a save that blocks training. No save deletes
-    the checkpoint of the iteration `retained`.
+    the checkpoint of an iteration that `is_retained`.
     """
 
     def __init__(
@@ -32,11 +32,11 @@ class SaveErrors:
         agree: Agree,
         failed: Callable[[int | None, str | None], None],
         writing: Callable[[], AbstractContextManager[None]],
-        retained: int | None,
+        is_retained: Callable[[int], bool],
     ) -> None:
 
         self._agree, self._failed, self._writing = agree, failed, writing
-        self._trackers = partial(atomic_trackers, retained)
+        self._trackers = partial(atomic_trackers, is_retained)
         self._write: JointWrite | None = None
         self._step: int | None = None
         self._is_loops_save = self._is_scheduled = False
