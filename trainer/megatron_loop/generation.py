@@ -35,7 +35,6 @@ from everstep.trainer.megatron_loop.global_batch import divide_global_batch
 from everstep.trainer.megatron_loop.guest import GuestRank
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
 from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
-from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.soundness import Soundness
 from everstep.trainer.megatron_loop.steps import Steps
@@ -141,7 +140,6 @@ class _InFullReplica(Generation):
         )
         self._resources.callback(votes.close)
         self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
-        Reruns(assignment, link, watch, self._steps)
 
     def _check_same_features(self) -> None:
         """Raise if this rank would skip votes that rank 0 casts, or the other way round."""

@@ -1,91 +1,47 @@
-"""Reruns a step in a new plan when Megatron's rerun state machine would end the job.
+"""Carries out the `diagnosis` of a NaN or a spike, and reports it to the controller.
 
-The ranks report the anomaly, such as a NaN, to the controller and wait for its order. It
-replaces the suspect GPUs if other GPUs are available, and starts new ranks from the in-memory
-snapshot taken before the step. The new ranks learn from `Plan.pending_rerun` that the step is a
-rerun. `verdict` then derives the diagnosis from Megatron's checks.
+To rerun a step, the ranks report the anomaly and wait. The controller replaces any suspect GPUs if
+it has others, and resumes from the snapshot before the step. The ranks then learn from
+`Plan.pending_rerun` that the step is a rerun.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.protocol.data_order import merged
+from everstep.elastic.protocol.messages import Anomaly, StepDone
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
+from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.diagnosis import (
+    NOT_FINITE,
+    Policy,
+    ReplicaResult,
+    Verdict,
+    verdict,
+    verdict_on_repeat,
+)
+from everstep.trainer.numerics.loss_curve import Reading
 
 if TYPE_CHECKING:
     from everstep.trainer.megatron_loop.steps import Steps
     from everstep.trainer.megatron_loop.watch import Watch
 
-_NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
-_KINDS: Final = (*_NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+_KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
 MOST_RANKS_NAMED: Final = 8
-
-
-class Verdict(NamedTuple):
-    """The diagnosis and remedy for a NaN or spike that Megatron's rerun state machine detected.
-
-    `reason` is a clause for the log message, where it follows the list of any ranks that rejected
-    the step's result.
-    """
-
-    diagnosis: Diagnosis
-    remedy: Remedy
-    suspects: tuple[Member, ...]
-    reason: str
-
-
-def verdict(
-    finding: Finding,
-    rejecting: tuple[Member, ...],
-    pending_rerun: PendingRerun | None,
-    knows_history: bool,
-) -> Verdict | None:
-    """Diagnose a step from Megatron's NaN and spike checks, and choose a remedy.
-
-    Returns None if there is nothing to report. `rejecting` are the workers whose checks failed.
-    `pending_rerun` is set if this step is a rerun that the controller ordered to verify an earlier
-    result. `knows_history` is true if Megatron's spike checks still have the values of earlier
-    steps to compare with.
-    """
-    undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
-    if finding is Finding.TOLERATED:
-        return Verdict(undecided, Remedy.CONTINUE, (), "the check is not fatal")
-    if finding is Finding.PASSED:
-        if pending_rerun is None or not pending_rerun.suspects:
-            return None
-        if not knows_history and pending_rerun.kind not in _NOT_FINITE:
-            reason = "the result cannot be checked again, because no snapshot had earlier values"
-            return Verdict(undecided, Remedy.CONTINUE, (), reason)
-        if pending_rerun.has_moved:
-            reason = "the result was wrong twice on the same GPUs, and correct on other GPUs"
-            return Verdict(Diagnosis.PERSISTENT, Remedy.FENCE, pending_rerun.suspects, reason)
-        reason = "the result was wrong twice, and correct in new processes on the same GPUs"
-        return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, pending_rerun.suspects, reason)
-    if pending_rerun is not None and pending_rerun.has_moved:
-        reason = "it was also rejected on other GPUs, so check the data and the learning rate"
-        return Verdict(Diagnosis.CORRECT, halt, (), reason)
-    if finding is Finding.TRANSIENT:
-        if pending_rerun is not None:
-            reason = "it was also rejected before the restart, with other values, so check the data"
-            return Verdict(Diagnosis.CORRECT, halt, (), reason)
-        reason = "the in-place rerun gave a different result, so the step is redone"
-        return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, rejecting, reason)
-    if pending_rerun is not None and pending_rerun.suspects:
-        reason = "the result repeats and no other GPU is available, so add a spare and restart"
-        return Verdict(undecided, halt, rejecting, reason)
-    reason = "the in-place rerun gave the same result, so the step is rerun on other GPUs"
-    return Verdict(undecided, Remedy.REDO, rejecting, reason)
+BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE = range(3)
+"""The numbers of a step's anomalies. The controller keeps the first report with each number."""
 
 
 class Reruns:
-    """Reports the anomalies that Megatron's rerun state machine detects to the controller.
+    """Handles the anomalies that Megatron's checks and the loss curve show.
 
     It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
     """
@@ -97,32 +53,101 @@ class Reruns:
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         repeated = plan.pending_rerun.step if plan.pending_rerun else None
         hooks.attach(RerunMachine(self, is_recovery, repeated))
+        config = assignment.config
+        listed = merged(Range(step, step + 1) for step in config.data.leave_out)
+        skipped = [part for steps in plan.left_out for part in subtract(steps, listed)]
+        self._policy = Policy(config.rerun, config.spike.patience, skipped)
+        self.has_policy = config.rerun.has_policy
+        self._local = LocalResults(repeated)
+        if self.has_policy:
+            hooks.attach(self._local)
+
+    def _pending_at(self, step: int) -> PendingRerun | None:
+        pending_rerun = self._assignment.plan.pending_rerun
+        return pending_rerun if pending_rerun and pending_rerun.step == step else None
+
+    # The loss curve.
+
+    def objection_to(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
+        """Return why a step must be abandoned, if it must. Any thread may ask."""
+        plan = self._assignment.plan
+        # `step_logged` judges a repeated step, and earlier ranks have accepted those before it.
+        judged = plan.pending_rerun.step if plan.pending_rerun else -1
+        if reading.point.step <= max(judged, plan.resume_step - 1):
+            return None
+        return self._policy.at_first_sight(reading, can_repeat=can_repeat)
+
+    def step_logged(self, step: int) -> None:
+        """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
+        if not self.has_policy or (pending_rerun := self._pending_at(step)) is None:
+            return
+        replicas = self._replica_results()
+        reading = self._steps.newest_reading()
+        assert reading is not None
+        if found := verdict_on_repeat(reading, pending_rerun, replicas, self._has_snapshot):
+            may_apply = reading.kind not in NOT_FINITE
+            found = self._policy.applied_to(
+                found, step, may_apply=may_apply, in_a_row=reading.in_a_row
+            )
+            self.carry_out(found, reading._replace(kind=reading.kind or pending_rerun.kind))
+
+    def carry_out(self, found: Verdict, reading: Reading) -> None:
+        """Report a verdict. If it stops the ranks, all must call this, and it never returns."""
+        assert reading.kind is not None
+        if found.stops_ranks:
+            self._steps.complete_snapshots()
+        if self._assignment.reports_for_all:
+            told = found.after(str(reading))
+            self._report(reading.point.step, BY_LOSS_CURVE, reading.kind, told, reading.first)
+        if found.stops_ranks:
+            self._watch.await_end()
+
+    def _replica_results(self) -> list[ReplicaResult]:
+        assignment, plan = self._assignment, self._assignment.plan
+        if plan.guests:
+            # Their results are mixed into those of the full replicas.
+            return []
+        replicas, size = list(plan.full_tp_replicas), assignment.config.megatron.replicas_together
+        groups = [replicas[first : first + size] for first in range(0, len(replicas), size)]
+        own = replicas.index(assignment.place.replica) // size
+        return [
+            ReplicaResult(tuple(it.member for replica in group for it in plan.rows[replica]), *sums)
+            for group, sums in zip(groups, self._local.of_groups(own, len(groups)), strict=True)
+        ]
+
+    def step_committed(self, done: StepDone, reading: Reading) -> None:
+        """Report a spike that begins with this step, in case no diagnosis has."""
+        if reading.kind and reading.in_a_row == 1 and self._assignment.reports_for_all:
+            found = Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), str(reading))
+            which = done.generation, done.member, done.step, BY_LOSS_CURVE
+            self._link.send(Anomaly(*which, reading.kind, *found, done.at, done.at))
+
+    # Megatron's checks.
 
     def step_checked(self, checked: Checked) -> None:
         """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""
-        assignment, (step, finding, _) = self._assignment, checked
-        plan = assignment.plan
-        pending_rerun = (
-            plan.pending_rerun if plan.pending_rerun and plan.pending_rerun.step == step else None
-        )
-        if finding is Finding.PASSED and pending_rerun is None:
+        step, finding, _ = checked
+        pending_rerun, sound_before = self._pending_at(step), step
+        # With a policy, a rerun has passed only once `step_logged` has seen its loss.
+        if finding is Finding.PASSED and (pending_rerun is None or self.has_policy):
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
             self._steps.commit_pending()
+            if (before := self._steps.newest_reading()) and before.kind:
+                sound_before = before.first
         # Even a step that has passed needs the vote, which proves that no abort has spoiled it.
         kind, ranks = self._agree(checked)
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
         found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
-        if found is not None and assignment.reports_for_all:
-            named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
-            more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
-            where = ", ".join([*named[:MOST_RANKS_NAMED], *more])
-            begins = f"Megatron rejected a result of iteration {step + 1} on {where}; " * bool(
-                where
-            )
-            self._report(step, 0, kind, found._replace(reason=begins + found.reason))
+        if found is not None and self._assignment.reports_for_all:
+            found = self._policy.applied_to(found, step, may_apply=False)
+            if ranks:
+                found = found.after(
+                    f"Megatron rejected a result of iteration {step + 1} on {_listed(ranks)}"
+                )
+            self._report(step, BY_CHECKS, kind, found, sound_before)
         if ends:
             self._watch.await_end()
 
@@ -141,7 +166,7 @@ class Reruns:
             f"after iteration {step + 1}; they were the same after iteration {sound_before}"
         )
         found = Verdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
-        self._report(step, 1, AnomalyKind.WEIGHTS, found, sound_before)
+        self._report(step, BY_WEIGHT_HASHES, AnomalyKind.WEIGHTS, found, sound_before)
         self._watch.await_end()
 
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
@@ -157,9 +182,15 @@ class Reruns:
         return kind, {rank: member for rank, member in members.items() if str(rank) in words}
 
     def _report(
-        self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int = 0
+        self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int
     ) -> None:
         spec, generation = self._assignment.spec, self._assignment.plan.generation
         times = self._steps.step_began, spec.clock.now()
-        rest = sound_before, found.remedy not in (Remedy.CONTINUE, Remedy.FENCE)
+        rest = sound_before, found.stops_ranks
         self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))
+
+
+def _listed(ranks: dict[int, Member]) -> str:
+    named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
+    more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
+    return ", ".join([*named[:MOST_RANKS_NAMED], *more])

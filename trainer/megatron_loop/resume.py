@@ -71,6 +71,11 @@ class Resume:
             state.loaders.values_of_others = self._restore.values_at(state.loaders.position)
         return self._saved.index
 
+    @property
+    def values(self) -> dict[str, Any]:
+        """The host-side state in this rank's shard."""
+        return self._saved.values
+
     def confirm(self) -> None:
         """Make sure that the live state is still the snapshot's. Raises StateChanged."""
         if self._loaded_into is None:

@@ -4,6 +4,9 @@ A snapshot is taken at the very end of a step, after the step's evaluation and s
 interrupts either of them, the step has no snapshot, and is redone together with both.
 `elastic.snapshots.commits` describes how the ranks agree that a snapshot is committed. The same
 votes decide after which step all ranks save a checkpoint, exit, or pause for a new plan.
+
+They also bring each step's loss, one step late. If the user's policy objects to it, the step's
+snapshot is withheld, and the ranks abandon both steps. Only a save waits for the loss at once.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -45,6 +49,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLo
 from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.communicators import keeper
+from everstep.trainer.megatron_loop.diagnosis import Verdict
 from everstep.trainer.megatron_loop.errors import Paused
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.loading import (
@@ -56,13 +61,15 @@ from everstep.trainer.megatron_loop.loading import (
 from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.own_state import OwnState
 from everstep.trainer.megatron_loop.recovery_check import RecoveryCheck
+from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.resume import Resume
 from everstep.trainer.megatron_loop.saves import Saves
 from everstep.trainer.megatron_loop.snapshot_memory import SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
-from everstep.trainer.megatron_loop.step_reports import StepReports
+from everstep.trainer.megatron_loop.step_reports import StepReports, readings_in
 from everstep.trainer.megatron_loop.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch import Watch
+from everstep.trainer.numerics.loss_curve import Reading
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
@@ -70,6 +77,10 @@ AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""
 INTERVAL_STEPS = 20
 """The number of steps over which the interval between snapshots is averaged."""
+
+
+class _Withheld(Exception):
+    """Keeps the snapshot of a suspect step from reaching the agent."""
 
 
 class Steps:
@@ -127,6 +138,7 @@ class Steps:
         self._save_request, self._wants_pause = assignment.save_request, False
         self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
         resources.callback(self._saves.close)
+        self._saves.spike_since = lambda: self._reports.spike_since
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
         self._is_between_steps = False
         self._can_read_state = True
@@ -145,6 +157,7 @@ class Steps:
         self._check = RecoveryCheck(assignment, link, watch, votes)
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early)
+        self._reruns = Reruns(assignment, link, watch, self)
         self._why_no_snapshots = (
             assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
         )
@@ -200,9 +213,10 @@ class Steps:
         if self._resume is None:
             if not self._why_no_snapshots:
                 self._memory.check(state.optimizer.expected_bytes())
+            self._reports.take_over((), {})
         else:
             index = self._resume.load(state)
-            self._reports.take_over(index.unreported)
+            self._reports.take_over(index.unreported, self._resume.values)
             # A snapshot on disk may be from an earlier start, whose time is not part of this step.
             if not assignment.snapshots.folder:
                 self._reports.add_save(index.save_seconds)
@@ -331,6 +345,7 @@ class Steps:
         self._check.step_computed(step, self._reports.result_of, self._state)
         if why := self._check.why_no_snapshots:
             self.do_without_snapshots(why)
+        self._reruns.step_logged(step)
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
 
     @contextmanager
@@ -352,9 +367,8 @@ class Steps:
         self._confirm_resume()
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
-            if self._may_stay:
-                # No rank writes before all have vouched for the state (`soundness`).
-                self.votes.cast("sound").result()
+            # No rank writes before all have vouched for the state (`soundness`) and seen its loss.
+            self._exchange_metrics("sound")
             if self._snapshots is not None and self._can_read_state:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
@@ -381,6 +395,8 @@ class Steps:
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._loop.save()
         if is_last or EXIT in agreed:
+            if self._reruns.has_policy:
+                self._exchange_metrics("last step")
             # The job ends with this step, or it is redone: its final save and tests belong to it.
             self._watch.show(Activity.SAVING)
             return not is_last
@@ -430,14 +446,50 @@ class Steps:
         state, slot = self._state, self._commits.take_slot(self._done)
         if slot is not None and self._snapshots.are_on:
             owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
-            tensors, values = state.tensors(), state.values()
+            tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
             self._own.add_to(values, tensors)
             unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
             small = SmallState(state.position, tensors, values, unreported, owes, save_seconds)
-            # Without a pending vote, one has just been counted.
-            self._snapshots.take(self._done, slot, small, self._vote if self._may_stay else None)
+            self._snapshots.take(self._done, slot, small, self._proof())
             self._snapshot_step = self._done
         return slot is not None
+
+    def _proof(self) -> Future[Any] | None:
+        """Return what must succeed before the agent gets the snapshot that is being taken."""
+        # Without a pending vote, one has just been counted.
+        if (vote := self._vote) is None or not self._reruns.has_policy:
+            return vote if self._may_stay else None
+
+        def withhold_if_suspect() -> None:
+            if self._first_suspect(vote.result().news):
+                raise _Withheld
+
+        return self.votes.then(withhold_if_suspect)
+
+    def complete_snapshots(self) -> None:
+        """Wait until the agents have all snapshots before a suspect step. All ranks call this."""
+        assert self._snapshots is not None
+        with suppress(_Withheld):
+            self._snapshots.wait()
+        self.votes.cast("snapshots complete").result()
+
+    def newest_reading(self) -> Reading | None:
+        """Wait for the loss of the newest step that is done. All ranks must call this."""
+        self._exchange_metrics("reading")
+        return self._reports.newest
+
+    def _first_suspect(self, news: bytes) -> tuple[Verdict, Reading] | None:
+        can_repeat = self._snapshots is not None and self._snapshots.are_on
+        for reading in readings_in(news):
+            if found := self._reruns.objection_to(reading, can_repeat=can_repeat):
+                return found, reading
+        return None
+
+    def _receive_metrics(self, news: bytes) -> None:
+        """Take in a vote's news. If a step in it must be abandoned, this never returns."""
+        if suspect := self._first_suspect(news):
+            self._reruns.carry_out(*suspect)
+        self._reports.receive(news)
 
     def _cast_ballot(self) -> None:
         assert self._snapshots is not None
@@ -465,7 +517,7 @@ class Steps:
             return frozenset()
         assert self._snapshots is not None
         (words, news, _), self._vote = self._vote.result(), None
-        self._reports.receive(news)
+        self._receive_metrics(news)
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
         incomplete = [int(word) for word in words if word.isdigit()]
@@ -479,7 +531,9 @@ class Steps:
 
     def _report(self, committed: int, *, is_saved: bool = False) -> None:
         reported = self._reports.report(committed, is_saved=is_saved)
-        self._guests.steps_reported(reported)
+        self._guests.steps_reported([done for done, _ in reported])
+        for done, reading in reported:
+            self._reruns.step_committed(done, reading)
 
     def _report_no_snapshots(self, why: str) -> None:
         self._interruption.check()
@@ -560,7 +614,9 @@ class Steps:
         self._saves.report_finalized()
 
     def _exchange_metrics(self, name: str) -> None:
-        self._reports.receive(self.votes.cast(name, news=self._reports.news()).result().news)
+        if self._vote is not None:
+            self._receive_metrics(self._vote.result().news)
+        self._receive_metrics(self.votes.cast(name, news=self._reports.news()).result().news)
 
     def script_ended(self) -> None:
         """Wait until the script has ended normally on all ranks, and report the remaining steps."""

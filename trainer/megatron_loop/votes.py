@@ -79,6 +79,10 @@ class Votes:
         vouched = self._vouched = self._thread.submit(_in_turn, self._vouched, self._vouching())
         return self._thread.submit(self._vote, vouched, name, tuple(words), news, peak_memory)
 
+    def then(self, work: Callable[[], None]) -> Future[None]:
+        """Do `work` in the background, once the votes that were cast so far are over."""
+        return self._thread.submit(work)
+
     def wait_for_gpu(self) -> None:
         """Wait until the background thread has stopped using the GPU."""
         if self._vouched is not None:

@@ -55,11 +55,7 @@ class StepResult:
             return AnomalyKind.NAN
         if any(map(math.isinf, values)):
             return AnomalyKind.INF
-        if bounds is not None and self.loss > bounds.loss:
-            return AnomalyKind.SPIKE
-        if bounds is not None and self.grad_norm > bounds.grad_norm:
-            return AnomalyKind.GRAD_NORM
-        return None
+        return bounds.exceeded_by(*values) if bounds else None
 
     @property
     def is_applicable(self) -> bool:

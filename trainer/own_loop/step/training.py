@@ -118,7 +118,7 @@ class Training(LayoutSwitch):
         if not fields.is_finite or updates < rates.warmup_steps:
             return
         bounds, loss, norm = fields.bounds, fields.loss, fields.grad_norm
-        is_spike = bounds is not None and (loss > bounds.loss or norm > bounds.grad_norm)
+        is_spike = bounds is not None and bounds.exceeded_by(loss, norm) is not None
         self.spikes.observe(loss, norm, fields.in_a_row + 1 if is_spike else 0)
 
     def _update(self, step: int, fields: Vote) -> None:

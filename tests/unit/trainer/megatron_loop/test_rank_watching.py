@@ -15,7 +15,7 @@ from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity
 from everstep.health.liveness import Liveness
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.megatron_loop.reruns import verdict
+from everstep.trainer.megatron_loop.diagnosis import verdict
 from everstep.trainer.megatron_loop.stand_in import PLACE, StandIn
 from everstep.trainer.megatron_loop.supervisor import Supervisor
 from everstep.trainer.megatron_loop.watch import RankLog

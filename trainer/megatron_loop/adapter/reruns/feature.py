@@ -6,6 +6,7 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
 from everstep.trainer.megatron_loop.adapter.reruns.machine import RerunMachine
 
 _MODULE = "megatron.core.rerun_state_machine"
@@ -20,7 +21,8 @@ RERUNS: Final = Feature(
             f"{_MODULE}:RerunStateMachine.should_run_forward_backward": RerunMachine.count_run,
             f"{_MODULE}:RerunStateMachine.should_checkpoint_and_exit": RerunMachine.decide_exit,
             f"{_MODULE}:RerunErrorInjector.maybe_inject": RerunMachine.inject,
-        }
+        },
+        LocalResults: {"train_step": LocalResults.train_step},
     },
     uses=in_module(
         _MODULE,
@@ -28,12 +30,14 @@ RERUNS: Final = Feature(
         "RerunDiagnostic.CORRECT_RESULT",
         "RerunErrorInjector.error_injection_type",
         "RerunErrorInjector.injected_error_type",
+        "RerunMode.DISABLED",
         "RerunMode.VALIDATE_RESULTS",
         "RerunStateMachine.checkpoint_requested",
         "RerunStateMachine.failed_validation_call",
         "RerunStateMachine.first_iteration_complete?",  # From 0.14 on.
         "RerunStateMachine.initial_result",
         "RerunStateMachine.rerun_requested",
+        "RerunStateMachine.validate_result",
         "get_rerun_state_machine",
     ),
 )

@@ -1,0 +1,87 @@
+"""Every job reports loss spikes. With a policy, it also finds out where they come from."""
+
+import math
+from functools import partial
+
+import pytest
+
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_reruns_from_memory import SAVES, anomalies, saved_iteration
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
+
+FLAGS = SMALL, LOCAL_LAYERS, "--train-iters 14 --global-batch-size 4 --eval-iters 0 --lr 1e-3"
+AFTER_TEN_STEPS = "spike.window=8", "spike.threshold=40"
+
+
+def with_policy(policy):
+    return *AFTER_TEN_STEPS, f"rerun.on_correct_result={policy}"
+
+
+def spike(step, replica, **args):
+    return kill(step, "forward", replica, kind="spike", args={"factor": 30, **args})
+
+
+def scale_losses(factors):
+    """A patch: all GPUs multiply the losses of some steps, as bad batches would."""
+    from everstep.trainer.megatron_loop.faults import RankFaults
+
+    def output_factor(self, step):
+        is_last = self._assignment.place.stage == self._assignment.plan.stages - 1
+        return factors.get(step, 1.0) if is_last else 1.0
+
+    RankFaults.is_idle, RankFaults.output_factor = False, output_factor
+
+
+def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
+    faults, settings = [spike(10, 0), spike(12, 1, persistent=True)], with_policy("continue")
+    job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=faults, settings=settings)
+
+    assert anomalies(job) == [
+        (10, "undecided", "redo", None),
+        (10, "transient", "continue", None),
+        (12, "undecided", "redo", None),
+        (12, "undecided", "redo", "node0/1"),
+        (12, "persistent", "fence", "node0/1"),
+    ], job.run.output
+    check_same_bits(job, stock(*FLAGS, ranks=2))
+
+
+@pytest.mark.chaos
+def test_without_a_policy_a_spike_right_after_a_requeue_is_reported_once(tmp_path):
+    overflows = (
+        "--fp16 --initial-loss-scale 4194304 --hysteresis 1 --pipeline-model-parallel-size 2"
+    )
+    flags = *FLAGS, SAVES, overflows, "--train-iters 26 --exit-interval 20"
+    patches = [partial(scale_losses, {20: 2.0, 21: 2.0})]
+    for _ in range(2):
+        job = run_job(tmp_path, *flags, settings=AFTER_TEN_STEPS, patches=patches)
+
+    assert job.run.steps[0]["grad_norm"] is None
+    assert anomalies(job) == [(20, "undecided", "continue", None)], job.run.output
+    assert [line.get("spike_since") for line in job.run.steps[19:23]] == [None, 20, 20, None]
+    assert len(job.processes) == 1
+
+
+@pytest.mark.chaos
+def test_bad_batches_are_skipped_even_with_megatrons_reruns_disabled(stock, tmp_path):
+    flags = *FLAGS, "--rerun-mode disabled"
+    patches = [partial(scale_losses, {10: math.nan, 11: 30.0})]
+    job = run_job(tmp_path, *flags, settings=with_policy("skip_batch"), patches=patches)
+
+    assert anomalies(job) == [
+        (10, "undecided", "redo", None),
+        (10, "correct", "skip", None),
+        (11, "correct", "skip", None),
+    ], job.run.output
+    check_same_bits(job, stock(*flags, "--iterations-to-skip 11 12", ranks=2))
+
+
+@pytest.mark.chaos
+def test_a_spike_in_a_step_that_saves_never_reaches_a_checkpoint(tmp_path):
+    flags, patches = (*FLAGS, SAVES, "--save-interval 12"), [partial(scale_losses, {11: 30.0})]
+    job = run_job(tmp_path, *flags, settings=with_policy("halt"), patches=patches)
+
+    assert anomalies(job) == [(11, "undecided", "redo", None), (11, "correct", "halt", None)]
+    assert job.run.summary["outcome"] == "failed_on_result_validation", job.run.output
+    assert saved_iteration(job) == 11
+    assert not (tmp_path / "saved/iter_0000012").exists()
