@@ -15,9 +15,7 @@ from everstep.elastic.planning.job_shape import (
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.planning.protection import Obstacles
-from everstep.elastic.protocol.data_order import merged
 from everstep.ntp.layout.padding import Sizes
-from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
@@ -84,7 +82,6 @@ def shape_from_flags(config: RunConfig) -> JobShape:
     return replace(
         shape,
         ramp=ramp,
-        left_out=merged(Range(step, step + 1) for step in config.data.leave_out),
         chunks=megatron.virtual_stages,
         batch_tolerance=train.batch_tolerance,
         # Megatron decides what skipped updates mean: with float16, a run begins with many.

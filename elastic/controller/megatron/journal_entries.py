@@ -17,6 +17,8 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
     """Return the entry for a plan, with its guests and the state that its ranks load."""
     snapshots = plan.snapshots
     assert snapshots is not None
+    if before is not None:
+        lost_steps -= sum(map(before.skips, range(plan.resume_step, plan.resume_step + lost_steps)))
     entry = journal_entries.plan_entry(plan, before, shape.sizes, lost_steps)
     if snapshots.memory is not None:
         allocatable, of_whole, of_guest = allocations(

@@ -86,7 +86,11 @@ class MegatronOracle(Oracle):
                         self._furthest = max(self._furthest, note.step)
                         self._committed_in[note.generation] = note.step
                     if isinstance(note, Anomaly) and note.generation == max(self.plans):
-                        self._sound_before = note.sound_before
+                        self.rule_out(note.sound_before)
+
+    def rule_out(self, step: int) -> None:
+        """The next plan need not keep `step`, nor a later one."""
+        self._sound_before = step if self._sound_before is None else min(step, self._sound_before)
 
     def _is_void(self, generation: int, step: int) -> bool:
         return any(n > generation and step >= plan.resume_step for n, plan in self.plans.items())
@@ -231,13 +235,7 @@ class MegatronOracle(Oracle):
         is_short = "the job needs" in reason
         is_asked = self.is_stopped or " leaving: " in reason
         if outcome == "halted":
-            is_lost = "there are no checkpoints" in reason and not world.checkpoints.is_on
-            is_lost |= "initial weights" in reason
-            is_script = "the script failed" in reason and world.script.is_hopeless
-            is_late = "were not ready" in reason
-            is_twice = "attempts to get past" in reason and world.injector.unexplained >= 2
-            is_true = is_short or is_script or is_late or is_twice
-            check(is_true or (is_lost and self._owed() < 0), reason)
+            check(is_short or self._may_halt(reason), reason)
         else:
             check(outcome in ("saved", "interrupted") and (is_asked or is_short), reason)
         check("has not written" not in reason or self.calm_at > 0.0, reason)
@@ -245,6 +243,15 @@ class MegatronOracle(Oracle):
         check(outcome != "saved" or saved >= 0 or world.has_lost_files, "saved, but nothing is")
         may_lose = not world.checkpoints.is_on or world.has_lost_files or "took too long" in reason
         check(saved >= owed or may_lose, "%s, but step %d is not saved: %s", outcome, owed, reason)
+
+    def _may_halt(self, reason: str) -> bool:
+        world = self._world
+        is_lost = "there are no checkpoints" in reason and not world.checkpoints.is_on
+        is_lost |= "initial weights" in reason
+        is_script = "the script failed" in reason and world.script.is_hopeless
+        is_late = "were not ready" in reason
+        is_twice = "attempts to get past" in reason and world.injector.unexplained >= 2
+        return is_script or is_late or is_twice or (is_lost and self._owed() < 0)
 
     def reads(self, run_dir: Path, finished: Finish) -> None:
         super().reads(run_dir, finished)

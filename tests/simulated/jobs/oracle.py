@@ -93,6 +93,10 @@ class Oracle(LeaderOracle, WorkerOracle):
         check(not missing, f"the journal lacks {missing}")
         return finished
 
+    def expected_steps(self) -> list[int]:
+        """The steps that a completed job has trained."""
+        return list(range(self._shape.steps))
+
     def reads(self, run_dir: Path, finished: Finish) -> None:
         """The run's files, as any program reads them that knows only that they are JSON.
 
@@ -126,7 +130,7 @@ class Oracle(LeaderOracle, WorkerOracle):
             outdated = {step for step, each in self._lines.items() if each < self._whole_plan}
             outdated.update(range(self._unread + 1))
             lost = outdated.difference(steps) if self._disk.has_failed else set()
-            expected = [step for step in range(self._shape.steps) if step not in lost]
+            expected = [step for step in self.expected_steps() if step not in lost]
             check(steps == expected, f"the files have the steps {steps}")
         # A worker that was lost with its node may be reported after that, in another way.
         written = Counter(

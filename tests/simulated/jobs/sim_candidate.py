@@ -157,7 +157,7 @@ class _Observed(Controller):
 
     def __init__(self, host: SimCandidate, recorded: JobSnapshot, now: float) -> None:
         world = host.world
-        settings = world.limits, now, recorded, world.checkpoints
+        settings = world.limits, now, recorded, world.checkpoints, world.reruns
         super().__init__(host.shape, world.devices, *settings, staging=world.staging)
         self._host = host
         self._process = host.process

@@ -387,7 +387,10 @@ class SimRank:
             yield from self._save()
         is_early, every = self.plan.snapshots.saves_first, world.checkpoints.every_steps
         while not is_early and self.state.step < last:
-            yield from self._step(step := self.state.step + 1)
+            if self.plan.skips(step := self.state.step + 1):
+                self.state = replace(self.state, step=step)
+                continue
+            yield from self._step(step)
             is_due = step == last or (every is not None and (step + 1) % every == 0)
             if is_due and world.checkpoints.is_on:
                 yield from self._save()
@@ -560,7 +563,7 @@ class SimRank:
         if (step := self._commits.count(words)) is not None:
             snapshot = SnapshotId(self.plan.generation, step)
             self._world.oracle.commits(snapshot)
-            self._requests.put(self._release(snapshot))
+            self._requests.put(self._release(snapshot, self._commits.older))
             self._report(step)
             self._world.reached(self._worker, "committed")
         return words
@@ -600,11 +603,11 @@ class SimRank:
             buddy.add(slot, self.size, shard)
         self._on_two_nodes.add(shard.step)
 
-    def _release(self, snapshot: SnapshotId) -> Body:
-        self._memory.shards.release(snapshot)
+    def _release(self, snapshot: SnapshotId, older: tuple[int, ...] | None) -> Body:
+        self._memory.shards.release(snapshot, older)
         if self._buddy is not None:
             yield from self._reach(self._buddy)
-            self._buddy.shards.release(snapshot)
+            self._buddy.shards.release(snapshot, older)
 
     def _reach(self, buddy: SimMemory) -> Body:
         while not self._reaches(buddy):

@@ -7,7 +7,7 @@ import errno
 import math
 import os
 from collections.abc import Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -26,6 +26,8 @@ class Shard:
     step: int
     corrupt_since: int | None = None
     unreported: tuple[StepDone, ...] = ()
+    trained: tuple[tuple[int, int], ...] = field(default=(), compare=False)
+    """The generation and number of each step so far, in the jobs of `spike_world`."""
 
 
 class Files(NamedTuple):

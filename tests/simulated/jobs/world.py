@@ -35,6 +35,7 @@ from sim_worker import SimWorker
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig, LocalCheckpointConfig
+from everstep.elastic.controller.controller import DEFAULT_RERUNS
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
@@ -92,7 +93,7 @@ class Ended:
 class World:
     """One run. `sets_clocks`: faults set wall clocks too."""
 
-    staging = NO_STAGING
+    staging, reruns = NO_STAGING, DEFAULT_RERUNS
     limits, agent_health, watch_settings = LIMITS, HEALTH, SETTINGS
     """The deadlines of controllers, agents and heartbeats. They are short, as the steps are."""
     save: SaveDirectory | None = None

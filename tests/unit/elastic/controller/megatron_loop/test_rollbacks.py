@@ -18,7 +18,6 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.health.events import DeviceId
 from everstep.ntp.layout.ranges import Range
 
 POLICY = partial(RerunConfig, on_correct_result="rollback")
@@ -55,7 +54,7 @@ def loaded(stage):
 
 
 def restart(stage):
-    stage.replace(stage.kill(DeviceId(1, 0), starting=True))
+    stage.replace(stage.kill(stage.ranks[stage.plan.generation].device, starting=True))
 
 
 def ask(stage, step, *skips):
