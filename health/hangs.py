@@ -15,7 +15,8 @@ which those workers wait. The first of these cases that applies is the cause:
 Ranks on Megatron's loop know only whether they are waiting, and not in which operation. The
 diagnosis names the ranks that are not waiting (`_among_ranks`). The ranks of a reduced-TP guest
 replica are included, although they have their own process groups and wait between steps for rank 0
-to start the next one.
+to start the next one. If all ranks seem to wait, only the recovery can reveal a hung kernel
+(`elastic.controller.megatron.hung_ranks`).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from operator import itemgetter
 
 from everstep.health.events import DeviceId
 
@@ -98,6 +100,9 @@ class StackSnapshot:
     """Whether this rank of a reduced-TP guest replica waits for rank 0 to start `next_step`."""
     is_saving: bool = False
     """Whether the rank is saving, so that it may wait for storage while its GPU is idle."""
+    unfinished: Mapping[str, int] = field(default_factory=dict)
+    """For each process group in which a rank's GPU has collectives left to finish, the number of
+    the first one."""
 
     @property
     def name(self) -> str:
@@ -117,6 +122,7 @@ class Cause(StrEnum):
     STUCK = "stuck"
     SILENT = "silent"
     NETWORK = "network"
+    KERNEL = "kernel"
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +145,10 @@ class Hang:
             Cause.NETWORK: (
                 f"all workers reached the collective, but the network or the GPU of {names} is "
                 "stuck"
+            ),
+            Cause.KERNEL: (
+                f"the GPU of {names} hangs in a kernel, as aborting all collectives freed every "
+                "other rank"
             ),
         }
         shown = (str(worker) for worker in (*self.named[:1], *nearest[:1]) if worker.stack)
@@ -205,7 +215,7 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
     not_waiting = [rank for rank in ranks if not rank.is_waiting]
     waiting = [rank for rank in ranks if rank.is_waiting]
     if not not_waiting:
-        return _hang(Cause.NETWORK, (), waiting)
+        return _hang(Cause.NETWORK, (), _by_unfinished(waiting))
     # An idle GPU is not a fault if the rank's host is waiting for a collective that it started.
     stuck = [rank for rank in not_waiting if rank.device not in ahead] or not_waiting
     # If ranks are stuck in a save, on several nodes or all, the cause is storage or the script.
@@ -217,6 +227,43 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
     ):
         return _hang(Cause.STUCK, stuck, waiting)
     return _hang(Cause.STUCK, (), [*stuck, *waiting])
+
+
+def _by_unfinished(ranks: Sequence[StackSnapshot]) -> list[StackSnapshot]:
+    """Say which collective each rank has not finished, and sort the most suspicious ones first.
+
+    Those are in a collective that another member has finished, or else in one that all members have
+    launched. That proves no fault, because a GPU may not have reached what its host has launched.
+    """
+    clues: dict[DeviceId, tuple[int, str]] = {}
+    for group, members in _groups(ranks):
+        launched = min(member.begun[group] for member in members)
+        reached = [it.unfinished.get(group, it.begun[group] + 1) for it in members]
+        furthest = max(reached)
+        leader = members[reached.index(furthest)]
+        for member in members:
+            if (number := member.unfinished.get(group)) is None:
+                continue
+            remark = f"and has not finished collective {number} in {group}"
+            if number < furthest:
+                clue = 0, f"{remark}, which rank {leader.rank} has finished"
+            elif number <= launched:
+                clue = 1, f"{remark}, which all members have launched"
+            else:
+                continue
+            clues[member.device] = min(clues.get(member.device, clue), clue, key=itemgetter(0))
+    found = [(*clues.get(rank.device, (2, rank.recorded)), rank) for rank in ranks]
+    return [replace(rank, recorded=remark) for _, remark, rank in sorted(found, key=itemgetter(0))]
+
+
+def _groups(ranks: Sequence[StackSnapshot]) -> list[tuple[str, list[StackSnapshot]]]:
+    """Return each process group's name and members. The smallest say most, so they come first."""
+    groups: defaultdict[tuple[int | None, str], list[StackSnapshot]] = defaultdict(list)
+    for rank in ranks:
+        for group in rank.begun:
+            # Each guest has its own torch.distributed world, with the same group names.
+            groups[rank.guest, group].append(rank)
+    return sorted(((name, it) for (_, name), it in groups.items()), key=lambda it: len(it[1]))
 
 
 def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
@@ -237,15 +284,9 @@ def _compare_groups(ranks: Sequence[StackSnapshot]) -> tuple[set[DeviceId], dict
     Returns the ranks that are ahead of another member, and the ranks that lag, each with a remark
     for the report.
     """
-    groups: defaultdict[tuple[int | None, str], list[StackSnapshot]] = defaultdict(list)
-    for rank in ranks:
-        for group in rank.begun:
-            # Each guest has its own torch.distributed world, with the same group names.
-            groups[rank.guest, group].append(rank)
     ahead: set[DeviceId] = set()
     lagging: dict[DeviceId, str] = {}
-    # The smallest group is the most informative.
-    for (_, group), members in sorted(groups.items(), key=lambda item: len(item[1])):
+    for group, members in _groups(ranks):
         counts = [member.begun[group] for member in members]
         fewest, most = min(counts), max(counts)
         first = members[counts.index(most)]

@@ -86,7 +86,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """The worker's stack, which is sent if no period of activity has ended."""
     patience_seconds: float = 0.0
     """The time before which the worker never counts as hung, even if it falls silent. A rank on
-    Megatron's loop sets it for the script's work outside a training step."""
+    Megatron's loop sets it outside a training step, and for long work on the host within one."""
 
 
 class _Running(NamedTuple):

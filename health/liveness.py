@@ -131,7 +131,9 @@ class _Worker:
         durations = [seconds(span) for span in known if span.step != current.step]
         deadline = progress_deadline(settings, durations)
         if deadline.seconds < patience:
-            return Deadline(patience, "--distributed-timeout-minutes, outside a training step")
+            if patience == settings.heartbeat_timeout_seconds:
+                return Deadline(patience, "health.heartbeat_timeout_seconds")
+            return Deadline(patience, "--distributed-timeout-minutes, outside a steady step")
         return deadline if taken_seconds > deadline.seconds else None
 
 

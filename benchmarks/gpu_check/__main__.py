@@ -132,6 +132,7 @@ def _checks() -> dict[str, Check]:
     from benchmarks.gpu_check import (
         aborts,
         demo,
+        hangs,
         hybrids,
         in_place,
         jobs,
@@ -166,6 +167,8 @@ def _checks() -> dict[str, Check]:
         "in place, selective aborts": in_place.repeated_aborts,
         "in place, other rank numbers": in_place.other_rank_numbers,
         "in place, warm spare": in_place.warm_spare,
+        "hangs, endless kernel": hangs.hung_kernel,
+        "hangs, NCCL error": hangs.nccl_error,
         "Megatron's loop, delayed scaling": megatron_loop.delayed_fp8,
         "Megatron's loop, CUDA graphs": megatron_loop.cuda_graphs,
         "Megatron's loop, guest": megatron_loop.reduced_tp,

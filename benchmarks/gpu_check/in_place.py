@@ -35,7 +35,7 @@ class _Job(NamedTuple):
 def repeated_aborts(session: Session) -> Iterator[Row]:
     """Kill rank 0 in each phase of a step, and freeze it once, while its peers wait in NCCL."""
     gpus = 4 if len(session.machine.cards) >= 4 else 2
-    if lacking := _lacking(session, gpus):
+    if lacking := lacks(session, gpus):
         yield lacking
         return
     faults = [{"phase": phase, "heal_at_step": 0} for phase in ("optimizer", "forward", "backward")]
@@ -51,7 +51,7 @@ def repeated_aborts(session: Session) -> Iterator[Row]:
 
 def other_rank_numbers(session: Session) -> Iterator[Row]:
     """Drop the first of two TP2 replicas, so that ranks 2 and 3 become ranks 0 and 1."""
-    if lacking := _lacking(session, 4):
+    if lacking := lacks(session, 4):
         yield lacking
         return
     job = _train(
@@ -63,7 +63,7 @@ def other_rank_numbers(session: Session) -> Iterator[Row]:
 
 def warm_spare(session: Session) -> Iterator[Row]:
     """Replace one of two ranks by a spare that has run a step alone."""
-    if lacking := _lacking(session, 3):
+    if lacking := lacks(session, 3):
         yield lacking
         return
     # The ranks wait for the warm-up, which must not count as a hang.
@@ -73,7 +73,8 @@ def warm_spare(session: Session) -> Iterator[Row]:
     yield promise("the spare joins warm", any(it.warm_spares for it in job.recoveries))
 
 
-def _lacking(session: Session, gpus: int) -> Row | None:
+def lacks(session: Session, gpus: int) -> Row | None:
+    """Return the row of a skipped check, if the machine cannot run Megatron on so many GPUs."""
     if not launchers.has_megatron_training():
         return needs(launchers.NEEDED)
     return needs(f"{gpus} GPUs") if len(session.machine.cards) < gpus else None

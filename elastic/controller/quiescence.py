@@ -109,6 +109,10 @@ class Quiescence:
         """Record that the agent of `node` has answered the liveness check."""
         self._silent_nodes.discard(node)
 
+    def await_failure(self, member: Member) -> None:
+        """Wait again for a worker that has answered, because it is being killed."""
+        self._awaited[member] = member
+
     def record_lost(self, member: Member) -> None:
         """Stop waiting for the worker `member`, which has failed."""
         if self._awaited.pop(member, None) is not None:

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from everstep.elastic.protocol.topology import Member
 from everstep.health.classify import COMPUTATION
 from everstep.health.formatting import duration
-from everstep.health.hangs import Hang, diagnose
+from everstep.health.hangs import Hang, StackSnapshot, diagnose
 from everstep.health.liveness import Stalled
 
 
@@ -33,6 +33,8 @@ class Stalls:
         self._watched = 0
         self.hang: Hang | None = None
         """The diagnosis of the hang, while all nodes are stalled."""
+        self.workers: list[StackSnapshot] = []
+        """Where each worker was in the latest deadlock."""
         self.is_in_step = False
         """Whether the latest deadlock was in the computation of a step, unlike one in a save."""
         self._all_stalled_at: float | None = None
@@ -79,7 +81,8 @@ class Stalls:
             stalls = (
                 stall for stall in self._stalled.values() if stall.generation == self._watched
             )
-            self.hang = diagnose([w for stall in stalls for w in stall.workers]) if names else None
+            self.workers = [worker for stall in stalls for worker in stall.workers]
+            self.hang = diagnose(self.workers) if names else None
         if now - self._all_stalled_at < grace_seconds:
             return None
         self.is_in_step = longest.activity in COMPUTATION

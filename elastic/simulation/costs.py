@@ -110,7 +110,7 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
         step=(step := overrides.get("step", 10.0)),
         redo=step / 2,
         detect=10.0,
-        hang=120.0,
+        hang=30.0,
         peer_timeout=60.0,
         ideal_timeout=30.0,
         restart=restart,

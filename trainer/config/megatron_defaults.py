@@ -7,7 +7,8 @@ HEALTH: Final = {
     "spawn_timeout_seconds": 600.0,
     # Compiling kernels and building data indexes hold the GIL.
     "heartbeat_timeout_seconds": 120.0,
-    "progress_floor_seconds": 120.0,
+    # Only a steady step has so little time, and not a rank that reads, writes or compiles.
+    "progress_floor_seconds": 30.0,
     # A large job starts slowly, as it builds data indexes, loads a checkpoint and compiles.
     "progress_initial_seconds": 3600.0,
     # A process that holds much GPU memory takes a while to end.

@@ -19,7 +19,7 @@ from everstep.trainer.megatron_loop.host_copies import current_stream, wait_for
 
 SAMPLES: Final = 4
 
-_Sample = tuple[torch.cuda.Event, torch.cuda.Event]
+_Sample = tuple[torch.cuda.Event, torch.cuda.Event, int]
 
 
 class OwnTime:
@@ -36,8 +36,8 @@ class OwnTime:
         """
         self._samples, self._stride, self._calls = [], max(1, self._calls // SAMPLES), 0
 
-    def timed(self, work: Callable[[], Any]) -> Any:
-        """Run `work`, and time it if it is one of the calls chosen for timing in this step."""
+    def timed(self, work: Callable[[], Any], amount: int) -> Any:
+        """Run `work`, and time it per unit of `amount` if it is among this step's chosen calls."""
         if (samples := self._samples) is None:
             return work()
         self._calls += 1
@@ -48,20 +48,21 @@ class OwnTime:
         began.record(stream := current_stream())
         result = work()
         ended.record(stream)
-        samples.append((began, ended))
+        samples.append((began, ended, amount))
         return result
 
     def step_ends(self) -> Callable[[], float]:
         """Stop timing the step, and return a function that reads the measured GPU time.
 
-        Call that function in a background thread. It returns the duration of the shortest timed
-        call in seconds, or 0 if no call was timed.
+        Call that function in a background thread. It returns the fewest seconds that a unit of
+        work took, or 0 if no call was timed.
         """
         samples, self._samples = self._samples or [], None
         return partial(_shortest, samples)
 
 
 def _shortest(samples: list[_Sample]) -> float:
-    for _, ended in samples:
+    for _, ended, _ in samples:
         wait_for(ended)
-    return float(min((began.elapsed_time(ended) for began, ended in samples), default=0.0)) / 1000
+    milliseconds = (began.elapsed_time(ended) / amount for began, ended, amount in samples)
+    return float(min(milliseconds, default=0.0)) / 1000

@@ -10,18 +10,19 @@ from __future__ import annotations
 import re
 import sysconfig
 import threading
+import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import torch
-from torch.distributed import distributed_c10d
 
 from everstep.elastic.worker.stack_snapshot import FRAMES, training_frames
 from everstep.health.hangs import StackSnapshot
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import status
+from everstep.trainer.megatron_loop.host_work import HostWork
 
 _PYTHON: Final = re.compile(rf"<|{re.escape(sysconfig.get_path('stdlib'))}/(?!\w+-packages/)")
 _PLUMBING: Final = re.compile(
@@ -41,6 +42,8 @@ _RARE: Final = re.compile(
     r"| (create_cudagraphs|make_graphed_callables|check_param_hashes_across_dp_replicas)$"
 )
 """The stack frames of work that occurs in few steps and may take minutes, such as compilation."""
+_AWAITS_HELPERS: Final = re.compile(r"/torch/utils/data/|/_inductor/async_compile\.py|/filelock/")
+"""The stack frames in which a rank sleeps while another process reads data or compiles for it."""
 
 
 def identity_of(assignment: Assignment) -> StackSnapshot:
@@ -60,6 +63,9 @@ class Locator:
         self._heartbeat_seconds = heartbeat_seconds
         self.stream: torch.cuda.Stream | None = None
         """The stream on which the rank computes. The training thread sets it."""
+        self.host_worked_at = 0.0
+        """When the host was last seen at work in a long wait, for example on a file."""
+        self._host_work = HostWork()
         self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (gpu,))
         self._drained: Future[None] | None = None
         self._asking, self._is_capturing = threading.Lock(), False
@@ -91,10 +97,16 @@ class Locator:
             or any(map(_IN_EVERSTEP.search, frames[:1]))
             or not self._is_gpu_idle()
         )
+        if is_waiting:
+            # A host that waits for its GPU uses the CPU too.
+            self._host_work = HostWork()
+        elif self._host_work.is_under_way() or any(map(_AWAITS_HELPERS.search, frames)):
+            self.host_worked_at = time.monotonic()
         return replace(
             identity,
             stack=tuple("/".join(frame.split("/")[-2:]) for frame in shown[:FRAMES]),
-            begun=_collectives_begun() if has_lasted else {},
+            begun=status.collectives_begun() if has_lasted else {},
+            unfinished=status.first_unfinished() if has_lasted else {},
             is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
             is_waiting=is_waiting,
             step=step,
@@ -126,15 +138,3 @@ class Locator:
             call()
         finally:
             self._is_capturing = False
-
-
-def _collectives_begun() -> dict[str, int]:
-    """Return the number of collectives that this rank has enqueued in each process group."""
-    begun = {}
-    names: dict[Any, str] = dict(distributed_c10d._world.pg_names)
-    for group, name in names.items():
-        # Not every backend counts. The stages of a pipeline send different numbers of messages.
-        with suppress(RuntimeError):
-            if group.size() > 1 and "PIPELINE" not in group.group_desc:
-                begun[f"{group.group_desc} ({name})"] = group._get_sequence_number_for_group()
-    return begun

@@ -24,11 +24,12 @@ PLACE: Final = "a call that holds Python's lock"
 class StandIn:
     """Builds heartbeats on behalf of a rank that is too busy to send its own.
 
-    The rank normally sends a heartbeat every `interval` seconds. This class does no I/O.
+    The rank normally sends a heartbeat every `interval` seconds. It may hold the GIL for at least
+    `patience` seconds, since it might be compiling. This class does no I/O.
     """
 
-    def __init__(self, interval: float) -> None:
-        self._interval = interval
+    def __init__(self, interval: float, patience: float = 0.0) -> None:
+        self._interval, self._patience = interval, patience
         self._heard: tuple[Heartbeat, float] | None = None
         self._looked_at = self._cpu_seconds = 0.0
 
@@ -54,5 +55,6 @@ class StandIn:
             last,
             waiting_seconds=(last.waiting_seconds or 0.0) + now - heard_at,
             finished=(),
-            stack_snapshot=replace(where, is_waiting=True),
+            patience_seconds=max(last.patience_seconds, self._patience),
+            stack_snapshot=replace(where, unfinished={}, is_waiting=True),
         )

@@ -120,7 +120,9 @@ class Supervisor:
         self._store: Child | None = None
         self._checker: UpdateChecker | None = None
         self._is_rank_beating = False
-        self._stand_in = StandIn(spec.health.heartbeat_seconds)
+        self._stand_in = StandIn(
+            spec.health.heartbeat_seconds, spec.health.heartbeat_timeout_seconds
+        )
         self._log = ActivityLog(*spec.member, time.monotonic())
         self._gpu = 0
         self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
@@ -295,7 +297,8 @@ class Supervisor:
     def _assign(self) -> None:
         """Give the assignment to the resting process, or else to the standby."""
         self._is_rank_beating = False
-        self._stand_in = StandIn(self._spec.health.heartbeat_seconds)
+        health = self._spec.health
+        self._stand_in = StandIn(health.heartbeat_seconds, health.heartbeat_timeout_seconds)
         # A command without hooks shows no progress, so it has no deadline either.
         if self._has_hooks:
             self._show(Activity.REBUILD, self._assignment.plan.generation)

@@ -7,7 +7,8 @@ the ranks' stack traces. The exception is time in the data loader, which counts 
 itself and is limited by health.data_timeout_seconds.
 
 Outside `train_step`, a script may do anything at any interval, so earlier steps predict nothing.
-There it gets at least the timeout of Megatron's process groups, as it does under torchrun.
+There it gets at least the timeout of Megatron's process groups, as it does under torchrun. So does
+a rank that is seen working on its host within a step, for example to write a file.
 
 The ranks of a replica at a reduced TP degree are monitored in the same way, but have no timeout
 while they wait for their next step.
@@ -29,16 +30,17 @@ from msgspec import structs
 from torch import nn
 
 from everstep.elastic.faults.schema import FaultPhase
-from everstep.elastic.protocol.messages import WorkerHeartbeat
+from everstep.elastic.protocol.messages import ConnectionLost, WorkerHeartbeat
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import StackSnapshot
 from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.steps.attention import around_core_attention
+from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.communicators.status import failed_groups
 from everstep.trainer.megatron_loop.faults import RankFaults
 from everstep.trainer.megatron_loop.host_copies import current_stream
 from everstep.trainer.megatron_loop.interruption import Interruption
@@ -52,7 +54,7 @@ not predict later steps."""
 _IDLE: Final = (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
 ENVIRONMENT: Final = {
     # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would
-    # be blamed. everstep ends such waits.
+    # be blamed. everstep ends such waits, and reports the errors that the watchdog finds.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_DESYNC_DEBUG": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
@@ -132,7 +134,7 @@ class Watch:
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
         heartbeats = HeartbeatSender(spec.member, link, *seconds)
         heartbeats.log = self._log
-        heartbeats.start(self._locate, spec.clock)
+        heartbeats.start(self._examine, spec.clock)
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
@@ -147,7 +149,7 @@ class Watch:
         self._waits = Waits(self._log.reading, self._step_returned)
         self._in_step_since: float | None = None
         self.step = self._next_step = assignment.plan.resume_step
-        self._steps_begun = 0
+        self._steps_begun, self._has_nccl_failed = 0, False
         self._activity = Activity.REBUILD
         self.show(Activity.REBUILD)
 
@@ -177,10 +179,10 @@ class Watch:
     def time_model(self, chunks: Sequence[nn.Module]) -> None:
         """Instrument the model chunks to measure the speed of the GPU."""
 
-        def timed(work: Callable[[], Any]) -> Any:
-            return self._own_time.timed(partial(self._faults.slowed, self.step, work))
+        def timed(work: Callable[[], Any], amount: int) -> Any:
+            return self._own_time.timed(partial(self._faults.slowed, self.step, work), amount)
 
-        around_core_attention(chunks, timed)
+        time_attention(chunks, timed)
 
     def profile(self, step: int) -> None:
         """Start or stop a requested profile, before any kernel of `step` is launched."""
@@ -247,7 +249,8 @@ class Watch:
         seconds = waits.timeout_after_first_step if is_later else waits.timeout_at_start
         if self._activity is Activity.SAVING:
             return max(seconds, self._assignment.spec.health.progress_initial_seconds)
-        return 0.0 if self._activity in _IDLE or self._in_step_since else seconds
+        is_steady = self._in_step_since and self._locator.host_worked_at < self._log.waits_since
+        return 0.0 if self._activity in _IDLE or is_steady else seconds
 
     def _report_patience(self) -> None:
         """Report a change at once, as a write that stalls with the GIL stops the heartbeats."""
@@ -257,6 +260,21 @@ class Watch:
     @property
     def _is_cold(self) -> bool:
         return self._steps_begun <= COLD_STEPS
+
+    def _report_nccl_error(self) -> None:
+        """Report an asynchronous error of NCCL, after which its kernels would wait forever."""
+        assignment = self._assignment
+        # Once a recovery has begun, its aborts cause such errors.
+        if not (self._has_nccl_failed or self.interruption.has_come) and (names := failed_groups()):
+            self._has_nccl_failed, detail = True, f"NCCL reported an error in {names[0]}"
+            self._link.send(
+                ConnectionLost(assignment.plan.generation, assignment.spec.member, detail)
+            )
+
+    def _examine(self) -> StackSnapshot:
+        """Look into an activity that has lasted since the previous heartbeat."""
+        self._report_nccl_error()
+        return self._locate()
 
     def _locate(self) -> StackSnapshot:
         """Capture the training thread's stack for hang diagnosis, from the heartbeat thread.

@@ -17,7 +17,7 @@ from pathlib import Path, PosixPath
 from typing import Any
 
 import torch
-from megatron.core import safe_globals
+from megatron.core import parallel_state, safe_globals
 from megatron.core.datasets import utils as dataset_utils
 from megatron.core.enums import ModelType
 from megatron.core.num_microbatches_calculator import get_num_microbatches
@@ -28,6 +28,20 @@ from torch import Tensor
 
 SPARE_AWAITED_IN = 10
 """By this iteration a step is committed, after which everstep warms its spares up."""
+
+
+def _close_connections() -> None:
+    torch.cuda.synchronize()
+    parallel_state.get_tensor_model_parallel_group().abort()
+    # The peer must notice first.
+    time.sleep(10)
+
+
+FAILURES: dict[str, Callable[[], None]] = {
+    "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "kernel": lambda: torch.cuda._sleep(10**14),
+    "connection": _close_connections,
+}
 
 
 class Strides(torch.utils.data.Dataset[Tensor]):
@@ -73,7 +87,7 @@ class Progress:
         is_due = self._iteration == args.kill_in and is_middle and args.rank == args.world_size - 1
         if is_due and '"kill"' not in Path(args.records).read_text():
             _record("kill", iteration=self._iteration)
-            os.kill(os.getpid(), signal.SIGKILL)
+            FAILURES[args.failure]()
 
     def training_log(self, call: Callable[[], Any], loss_dict: dict[str, Tensor], **_: Any) -> Any:
         """Record the iteration. Reading its loss waits for the GPU, as Megatron's log does."""
@@ -126,6 +140,7 @@ def _loss(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
 def _add_arguments(parser: ArgumentParser) -> ArgumentParser:
     parser.add_argument("--records", required=True, help="File for the ranks' records.")
     parser.add_argument("--kill-in", type=int, help="Iteration in which the last rank dies.")
+    parser.add_argument("--failure", choices=FAILURES, default="kill", help="How that rank fails.")
     parser.add_argument("--await-spare", help="Journal in which to wait for a spare's warm-up.")
     return parser
 

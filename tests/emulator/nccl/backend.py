@@ -13,16 +13,20 @@ Its rules are those of torch 2.13 (torch/csrc/distributed/c10d/ProcessGroupNCCL.
 - An operation whose peer is lost never ends. `abort` ends it without an error and without a result,
   and later calls raise. `abort` then waits for the kernels of all other groups, and raises after
   the group's timeout.
+- With NCCL_P2P_DISABLE=1, as over a network, `get_error` reports the loss of a peer.
 - A batch that a thread began and never ended swallows that thread's later operations.
 - `_start_coalescing` takes no device, and `shrink` clones the store.
 - The watchdog ends the process after an abort (TORCH_NCCL_ASYNC_ERROR_HANDLING), and a monitor
   thread uses the group's connection to the store (TORCH_NCCL_DUMP_ON_TIMEOUT).
 """
 
+import json
 import os
 import threading
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
+from itertools import count
 from types import SimpleNamespace
 
 import torch
@@ -42,6 +46,12 @@ class _OpenBatches(threading.local):
 
 
 _OPEN = _OpenBatches()
+_UIDS, _STATUSES = count(), {}
+
+
+def dump_trace_json(includeCollectives=True, onlyActive=False):  # noqa: N803
+    """The flight recorder, which has only each group's counts of collectives."""
+    return json.dumps({"pg_status": _STATUSES})
 
 
 class ProcessGroupNCCL:
@@ -61,7 +71,7 @@ class ProcessGroupNCCL:
         self._make = Operations(rank, size)
         self._communicators = {}
         self._batch = None
-        self._collectives = 0
+        self._collectives, self.uid = 0, next(_UIDS)
         self._is_aborted = False
         self._has_watchdog = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
         if os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") != "0":
@@ -79,6 +89,10 @@ class ProcessGroupNCCL:
     def _get_sequence_number_for_group(self):
         """How many collectives were enqueued. A batch of them is one, and messages are none."""
         return self._collectives
+
+    def get_error(self):
+        has_failed = any(each.has_failed for each in list(self._communicators.values()))
+        return SimpleNamespace(name="COMM_ERROR" if has_failed else "SUCCESS")
 
     def _set_default_timeout(self, timeout):
         self.options._timeout = timeout
@@ -133,7 +147,7 @@ class ProcessGroupNCCL:
     def barrier(self, opts=None):
         operation = self._make.all_reduce(torch.zeros(1, device="cuda"), dist.ReduceOp.SUM)
         self._collectives += 1
-        return Work(self._communicator().launch([operation]), blocks_host=True)
+        return Work(self._launch_recorded([operation]), blocks_host=True)
 
     def send(self, tensors, dstRank, tag):  # noqa: N803
         return self._message(self._make.send, tensors, dstRank)
@@ -183,9 +197,15 @@ class ProcessGroupNCCL:
         self._collectives += any(each.name not in ("send", "recv") for each in operations)
         # Before torch 2.8, every collective ran on the stream of its communicator.
         asynchronous = getattr(opts, "asyncOp", True) or torch.__version__.startswith("2.7.")
-        stream = self._communicator().launch(operations, asynchronous=asynchronous)
+        stream = self._launch_recorded(operations, asynchronous=asynchronous)
         outputs = [tensor for each in operations for tensor in each.writes]
         return Work(stream, outputs=outputs) if asynchronous else None
+
+    def _launch_recorded(self, operations, **how):
+        status = _STATUSES.setdefault(self.uid, {"last_completed_collective": "-1"})
+        number = status["last_enqueued_collective"] = str(self._collectives)
+        on_end = partial(status.update, last_completed_collective=number)
+        return self._communicator().launch(operations, on_end=on_end, **how)
 
     def _message(self, make, tensors, peer):
         if _OPEN.depth:

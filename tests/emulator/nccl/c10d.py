@@ -4,13 +4,14 @@ import torch
 import torch.distributed as dist
 from torch.distributed import constants, distributed_c10d
 
-from tests.emulator.nccl.backend import DEFAULT_TIMEOUT, ProcessGroupNCCL
+from tests.emulator.nccl.backend import DEFAULT_TIMEOUT, ProcessGroupNCCL, dump_trace_json
 
 METHODS = {
     **{name: name for name in ("allreduce", "allreduce_coalesced", "reduce", "broadcast")},
     **{name: name for name in ("allgather", "reduce_scatter", "alltoall", "gather", "scatter")},
     **{name: name for name in ("send", "recv", "barrier", "name", "abort", "shutdown")},
     "_get_sequence_number_for_group": "_get_sequence_number_for_group",
+    "get_error": "get_error",
     "_set_default_timeout": "_set_default_timeout",
     "all_gather_single": "_allgather_base",
     "all_gather_single_coalesced": "allgather_into_tensor_coalesced",
@@ -78,6 +79,7 @@ def batch_isend_irecv(operations, one_by_one=distributed_c10d.batch_isend_irecv)
 
 def install():
     dist.batch_isend_irecv = distributed_c10d.batch_isend_irecv = batch_isend_irecv
+    torch._C._distributed_c10d._dump_nccl_trace_json = dump_trace_json
     dist.ProcessGroupNCCL = ProcessGroupNCCL
     distributed_c10d.ProcessGroupNCCL = Group
     distributed_c10d._NCCL_AVAILABLE = True

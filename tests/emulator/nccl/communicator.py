@@ -62,8 +62,9 @@ class Communicator:
         self._kernels = queue.SimpleQueue()
         self._launching = threading.RLock()
         self._aborted = threading.Event()
+        self.has_failed = False
 
-    def launch(self, operations, *, asynchronous=True):
+    def launch(self, operations, *, asynchronous=True, on_end=lambda: None):
         """Launch `operations` as one kernel, and return the stream that it is on.
 
         The host waits only for connections that the operations are the first to use.
@@ -87,7 +88,7 @@ class Communicator:
             hold = Hold(stream, f"NCCL's {operations[0].name}", reads, writes)
             # The hold keeps the bytes alive. The tensors are freed when their users let go of them.
             operations = [replace(each, reads=[], writes=[]) for each in operations]
-            self._kernels.put((hold, operations, sends, receives))
+            self._kernels.put((hold, on_end, operations, sends, receives))
         return stream
 
     def interrupt(self):
@@ -137,10 +138,11 @@ class Communicator:
 
     def _run(self):
         while kernel := self._kernels.get():
-            hold, *work = kernel
+            hold, on_end, *work = kernel
             hold.await_turn()
             _set_busy(self, True)
             self._run_kernel(*work)
+            on_end()
             _set_busy(self, False)
             hold.release()
         self.interrupt()
@@ -156,7 +158,10 @@ class Communicator:
             return
         except Mismatch as error:
             report("MISMATCH", str(error))
-        except (ConnectionError, Interrupted):
+        except ConnectionError:
+            # Only a network tells NCCL that a peer is gone, and NVLink does not.
+            self.has_failed = os.environ.get("NCCL_P2P_DISABLE") == "1"
+        except Interrupted:
             pass
         except Exception:
             traceback.print_exc()

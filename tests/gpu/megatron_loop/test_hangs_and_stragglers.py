@@ -1,15 +1,25 @@
 """A rank of Megatron's loop that hangs or is slow is named, and no other one."""
 
+import subprocess
 import time
 from functools import partial
 
 import pytest
+import torch
 
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop import test_packed_sequences as packed
+from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 FLAGS = SMALL, TUNED, LOCAL_LAYERS
 IMPATIENT = ("health.progress_floor_seconds=8", "health.heartbeat_seconds=0.5")
+EIGHT_RANKS = "--tensor-model-parallel-size 2 --pipeline-model-parallel-size 2 --eval-iters 0"
+HALVES = [(0, 3, 5, 6), (1, 2, 4, 7)]
+"""The eight ranks in two jobs, each of which has both replicas, stages and TP ranks."""
+
+
+def place_of(rank):
+    return {"slot": rank % 2, "replica": rank // 2 % 2, "stage": rank // 4}
 
 
 def stuck(step, phase, **place):
@@ -126,3 +136,106 @@ def test_a_slow_gpu_is_told_from_its_tensor_parallel_neighbour_and_replaced(stoc
     assert {each["device"] for each in job.entries("straggler")} == {"node0/1"}
     assert [*job.entries("plan")[-1]["slots"].values()] == ["node0/2#1"]
     check_same_bits(job, stock(*flags, ranks=2))
+
+
+def instead_of_sticking(trouble):
+    """A patch: the fault `stuck` calls `trouble`."""
+    from everstep.elastic.faults import in_worker
+
+    in_worker.carry_out = lambda _: trouble()
+
+
+def launch_an_endless_kernel():
+    torch.cuda._sleep(10**14)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("ranks", HALVES, ids=str)
+def test_a_gpu_that_hangs_in_a_kernel_is_named_alone(stock, tmp_path, ranks):
+    flags = *FLAGS, EIGHT_RANKS, "--train-iters 20 --global-batch-size 4"
+    moments = (3, "forward"), (8, "backward"), (13, "backward"), (18, "forward")
+    faults = [stuck(*when, **place_of(rank)) for when, rank in zip(moments, ranks, strict=True)]
+    patches = [partial(instead_of_sticking, launch_an_endless_kernel)]
+    job = run_job(tmp_path, *flags, gpus=8, faults=faults, settings=IMPATIENT, patches=patches)
+
+    deadlocks, kernels = job.entries("hang")[::2], job.entries("hang")[1::2]
+    names = [each["reason"].partition(" (")[0] for each in kernels]
+    assert names == [f"the GPU of rank {rank}" for rank in ranks]
+    assert all(each["devices"] == [] for each in deadlocks)
+    assert any("has not finished collective" in each["reason"] for each in deadlocks)
+    assert blamed(job) == [(device, "hang") for device in struck(job)]
+    check_in_place(job, stock(*flags, ranks=8), kept=[7] * len(ranks))
+
+
+def close_nccls_connections():
+    """Only the peers notice, since this rank then waits for them in gloo."""
+    from megatron.core import parallel_state
+
+    torch.cuda.synchronize()
+    for group in torch.distributed.distributed_c10d._world.pg_map:
+        if group.name() == "nccl":
+            group.abort()
+    torch.distributed.barrier(parallel_state.get_data_parallel_group_gloo())
+
+
+def test_an_error_of_nccl_starts_a_recovery_without_a_timeout(stock, tmp_path, monkeypatch):
+    reference = stock(*FLAGS, ranks=2)
+    monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
+    patches = [partial(instead_of_sticking, close_nccls_connections)]
+    job = run_job(tmp_path, *FLAGS, faults=[stuck(3, "forward", replica=1)], patches=patches)
+
+    (lost,) = job.entries("connection_lost")
+    assert lost["detail"].startswith("NCCL reported an error in ")
+    assert not job.entries("stalled") + job.entries("in_place_failed") + blamed(job)
+    check_in_place(job, reference, kept=[2])
+
+
+def write_to_slow_storage():
+    subprocess.run("sleep 20; cat >/dev/null", shell=True, input=bytes(2**20), check=True)
+
+
+@pytest.mark.chaos
+def test_the_short_deadline_pauses_while_a_rank_writes_within_a_step(stock, tmp_path):
+    faults = [stuck(3, "backward", replica=1)]
+    patches = [partial(instead_of_sticking, write_to_slow_storage)]
+    job = run_job(tmp_path, *FLAGS, faults=faults, settings=IMPATIENT, patches=patches)
+
+    assert struck(job) and not job.entries("stalled")
+    check_same_bits(job, stock(*FLAGS, ranks=2))
+
+
+SLOW_STEPS = 24
+
+
+def check_named_in_turn(folder, flags, places, **options):
+    """Make one GPU after the other 1.5 times slower."""
+    starts = range(8, 8 + SLOW_STEPS * len(places), SLOW_STEPS)
+    slow = {"kind": "slow", "args": {"factor": 1.5}}
+    faults = [
+        kill(step, "forward", **place, **slow, heal_at_step=step + SLOW_STEPS)
+        for step, place in zip(starts, places, strict=True)
+    ]
+    length = f"--train-iters {starts.stop} --eval-iters 0 --global-batch-size 8"
+    settings = ["health.straggler_seconds=null", "health.report_seconds=0.2"]
+    job = run_job(folder, *flags, length, faults=faults, settings=settings, **options)
+
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    named = dict.fromkeys(each["device"] for each in job.entries("straggler"))
+    assert list(named) == struck(job) and len(named) == len(places), job.entries("straggler")
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("ranks", HALVES, ids=str)
+def test_a_gpu_that_is_one_and_a_half_times_slower_is_named_alone(tmp_path, ranks):
+    check_named_in_turn(tmp_path, [*FLAGS, EIGHT_RANKS], [*map(place_of, ranks)], gpus=8)
+
+
+@pytest.mark.chaos
+def test_a_slow_gpu_is_named_with_context_parallelism(tmp_path):
+    flags = SMALL, TUNED, "--context-parallel-size 2"
+    check_named_in_turn(tmp_path, flags, [{"replica": 1}], transformer_engine=True)
+
+
+@pytest.mark.chaos
+def test_a_slow_gpu_is_named_with_packed_sequences(tmp_path):
+    check_named_in_turn(tmp_path, [packed.SFT], [{"replica": 1}], **packed.OPTIONS)

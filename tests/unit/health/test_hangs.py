@@ -110,6 +110,18 @@ def test_no_rank_is_named_rerun_pending():
     assert ranks_named(rank(0, False)) == ("stuck", [0])
 
 
+def test_the_report_names_the_rank_that_never_finished_a_collective():
+    ranks = [rank(0, a=9), rank(1, a=9), rank(2, b=9), rank(3, b=9)]
+    unfinished = {"a": 4}, {"a": 4}, {"b": 6}, {"b": 5}
+    ranks = [replace(it, unfinished=left) for it, left in zip(ranks, unfinished, strict=True)]
+    assert str(diagnose(ranks)).endswith(
+        "rank 3 (node1/1) waits at line 3 and has not finished collective 5 in b, which rank 2 has "
+        "finished"
+    )
+    assert str(diagnose(ranks[:2])).endswith("collective 4 in a, which all members have launched")
+    assert ranks_named(*ranks) == ("network", [])
+
+
 def test_reports_use_the_standard_names_of_groups():
     titles = {
         "team group 0-1": "expert-parallel group 0-1",

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.elastic.protocol.topology import Member
-from everstep.trainer.megatron_loop.communicators import c10d
+from everstep.trainer.megatron_loop.communicators import c10d, status
 from everstep.trainer.megatron_loop.communicators.tally import Tally, digest
 from everstep.trainer.megatron_loop.variables import FOREVER
 
@@ -96,7 +96,9 @@ class Communicator:
     @property
     def share(self) -> int:
         """This member's share (see `tally`)."""
-        return digest("in doubt") if self.is_in_doubt else self._tally.share(self._collectives)
+        if self.is_in_doubt or status.has_failed(self.backend):
+            return digest("in doubt")
+        return self._tally.share(self._collectives)
 
     def launch(
         self, name: str, given: tuple[Any, ...], run: Callable[[], Any], *, is_batched: bool

@@ -71,11 +71,12 @@ def test_all_time_is_a_wait_but_that_for_the_data_loader(log):
 
 
 def test_a_worker_speaks_for_a_silent_rank_only_while_that_uses_the_cpu(log):
-    stand_in = StandIn(1.0)
+    stand_in = StandIn(1.0, patience=120.0)
     stand_in.heard(log.heartbeat(log.waits_since + 3), 10.0)
     assert stand_in.heartbeat(11.0, cpu_seconds=5.0) is None
     beat = stand_in.heartbeat(12.0, cpu_seconds=6.0)
     assert (beat.waiting_seconds, beat.finished) == (pytest.approx(5), ())
+    assert beat.patience_seconds == 120
     where = beat.stack_snapshot
     assert (where.rank, where.is_waiting, where.stack) == (5, True, (PLACE,))
     assert stand_in.heartbeat(13.0, cpu_seconds=6.01) is None

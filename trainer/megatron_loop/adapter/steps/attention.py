@@ -1,9 +1,16 @@
-"""Wraps core attention, whose duration shows the speed of one GPU independently of other GPUs."""
+"""Finds work in attention whose duration shows the speed of one GPU, independently of others.
+
+That is usually core attention, which has no collective under tensor or expert parallelism. With
+context parallelism it communicates, and with packed sequences its work depends on the documents.
+Both need Transformer Engine, whose matmul in the output projection is then timed for each token.
+"""
 
 from __future__ import annotations
 
+import math
+import sys
 from collections.abc import Callable, Iterable
-from functools import partial, wraps
+from functools import partial, update_wrapper
 from typing import Any
 
 from torch import nn
@@ -11,44 +18,67 @@ from torch import nn
 _CLASSES = ("DotProductAttention", "TEDotProductAttention")
 """The attention classes that are timed. Other kinds of attention may communicate."""
 _SHARING = ("hybrid_context_parallel", "dynamic_context_parallel")
+_LINEAR = "transformer_engine.pytorch.module.linear"
 
-Wrapper = Callable[[Callable[[], Any]], Any]
+Timer = Callable[[Callable[[], Any], int], Any]
+"""A function that runs some work, and divides its duration by the given amount."""
 
 
-def around_core_attention(chunks: Iterable[nn.Module], wrapper: Wrapper) -> None:
-    """Pass the core attention calls of the middle and the last layer to `wrapper`.
-
-    A call is passed only if it is the same work on all replicas and contains no collective. Unlike
-    the linear layers, core attention has no collective under tensor or expert parallelism. Wrapping
-    every layer would cost too much time.
-    """
-    modules = [
-        module
+def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> None:
+    """Pass work of the middle and the last layer to `timer`. All layers would cost too much."""
+    layers = [
+        (core, getattr(module, "linear_proj", None))
         for chunk in chunks
         for module in chunk.modules()
-        if type(module).__name__ in _CLASSES and not _shares_sequences(module.config)
+        for core in module.children()
+        if type(core).__name__ in _CLASSES
     ]
-    for module in {modules[(len(modules) - 1) // 2], modules[-1]} if modules else ():
-        # Module hooks would also time the hooks in which Megatron waits for parameters.
-        module.forward = _wrapped(module, wrapper)
+    for core, projection in {layers[(len(layers) - 1) // 2], layers[-1]} if layers else ():
+        layer = _Layer(core, timer)
+        _wrap_forward(core, layer.attend)
+        if projection is not None:
+            _wrap_forward(projection, layer.project)
 
 
-def _shares_sequences(config: Any) -> bool:
-    return config.context_parallel_size > 1 or any(getattr(config, n, False) for n in _SHARING)
+def _wrap_forward(module: nn.Module, wrapper: Callable[..., Any]) -> None:
+    # Module hooks would also time the hooks in which Megatron waits for parameters.
+    module.forward = update_wrapper(partial(wrapper, module.forward), module.forward)
 
 
-def _wrapped(module: nn.Module, wrapper: Wrapper) -> Callable[..., Any]:
-    forward, shapes = module.forward, set[Any]()
-    skips_padding = type(module).__name__ == "TEDotProductAttention"
+class _Layer:
+    """Times either the `core` attention of a layer, or the projection that follows it."""
 
-    @wraps(forward)
-    def wrapped(*given: Any, **named: Any) -> Any:
+    def __init__(self, core: Any, timer: Timer) -> None:
+        self._core, self._timer, self._shapes = core, timer, set[Any]()
+        self._skips_padding = type(core).__name__ == "TEDotProductAttention"
+        self._times_projection = core.config.context_parallel_size > 1 or any(
+            getattr(core.config, name, False) for name in _SHARING
+        )
+
+    def attend(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
         call = partial(forward, *given, **named)
-        if module.training and len(shapes) < 2:
-            shapes.add(given[0].shape if given else None)
-        # With any of these, the work depends on the lengths of the samples.
+        if self._core.training and len(self._shapes) < 2:
+            self._shapes.add(given[0].shape if given else None)
         is_packed = named.get("packed_seq_params") is not None
-        is_padded = skips_padding and "padding" in str(named.get("attn_mask_type"))
-        return call() if is_packed or is_padded or len(shapes) > 1 else wrapper(call)
+        is_padded = self._skips_padding and "padding" in str(named.get("attn_mask_type"))
+        self._times_projection |= is_packed or is_padded
+        # Ranks meet a second shape in different steps, so they could not switch together then.
+        return call() if self._times_projection or len(self._shapes) > 1 else self._timer(call, 1)
 
-    return wrapped
+    def project(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        linear: Any = sys.modules.get(_LINEAR)
+        if not (self._times_projection and given and hasattr(linear, "general_gemm")):
+            return forward(*given, **named)
+        matmul, tokens = linear.general_gemm, math.prod(given[0].shape[:-1])
+
+        def first_matmul(*operands: Any, **options: Any) -> Any:
+            linear.general_gemm, call = matmul, partial(matmul, *operands, **options)
+            # With Userbuffers, the matmul itself communicates.
+            return self._timer(call, tokens) if tokens and options.get("ub") is None else call()
+
+        # The whole projection ends with a collective.
+        linear.general_gemm = first_matmul
+        try:
+            return forward(*given, **named)
+        finally:
+            linear.general_gemm = matmul

@@ -1,0 +1,48 @@
+"""Checks what the diagnosis of hangs assumes about NCCL, which no emulator can confirm."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from benchmarks.gpu_check.in_place import SHORT_WAITS, lacks
+from benchmarks.gpu_check.session import Row, Session, promise
+from benchmarks.lib.megatron_jobs import launchers
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import ConnectionLostEntry, HangEntry
+from everstep.elastic.run_files.lines import read_journal
+from everstep.health.hangs import Cause
+
+OVER_SOCKETS = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_NET": "Socket"}
+"""Only a network tells NCCL that a connection has broken."""
+
+
+def hung_kernel(session: Session) -> Iterator[Row]:
+    """Launch an endless kernel on one of two tensor-parallel GPUs."""
+    if lacking := lacks(session, 2):
+        yield lacking
+        return
+    hangs = [it for it in _train(session, "kernel", {}) if isinstance(it, HangEntry)]
+    named = [device for it in hangs if it.cause == Cause.KERNEL for device in it.devices]
+    yield promise("only the hung GPU is named", named == ["node0/1"], ", ".join(named))
+    is_recorded = any("has not finished collective" in it.reason for it in hangs)
+    yield promise("the flight recorder shows the collective", is_recorded)
+
+
+def nccl_error(session: Session) -> Iterator[Row]:
+    """Close one rank's connections, while its peer waits in a collective."""
+    if lacking := lacks(session, 2):
+        yield lacking
+        return
+    journal = _train(session, "connection", OVER_SOCKETS)
+    first = next((it.detail for it in journal if isinstance(it, ConnectionLostEntry)), "")
+    yield promise("the error is seen before any timeout", first.startswith("NCCL reported"), first)
+
+
+def _train(session: Session, failure: str, environment: dict[str, str]) -> list[JournalEntry]:
+    folder = session.folder / f"hang-{failure}"
+    launcher = launchers.everstep(settings=[*SHORT_WAITS, "health.progress_floor_seconds=15"])
+    launcher = replace(launcher, environment=environment)
+    flags = f"--tensor-model-parallel-size 2 --train-iters 10 --kill-in 6 --failure {failure}"
+    launchers.run(launcher, folder, 2, launchers.TINY, flags, limit_seconds=session.limit_for(2))
+    return [*read_journal(folder / "run")]

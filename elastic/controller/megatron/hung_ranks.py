@@ -1,0 +1,59 @@
+"""Reports the ranks that caused a deadlock as failed. This module is pure.
+
+Otherwise they would be stopped like healthy ranks, no failure would be counted, and a GPU that
+hangs repeatedly would never be quarantined.
+
+A rank whose GPU hangs in a kernel looks like its neighbors, since their hosts have launched the
+same collectives and none has finished them. Telling them apart would take a CUDA event before every
+collective. But a recovery in place aborts all communicators, which frees the GPUs that were only
+waiting. So the one rank that still cannot leave its step is at fault.
+"""
+
+from __future__ import annotations
+
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.journal_entries import hang_entry
+from everstep.elastic.controller.same_error import ErrorKind
+from everstep.elastic.protocol.messages import Fence
+from everstep.health.events import DeviceId, FaultKind
+from everstep.health.hangs import Cause, Hang, StackSnapshot
+
+
+class HungRanks:
+    """The culprits of the deadlocks in `job`."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._suspects: dict[DeviceId, StackSnapshot] = {}
+        """The ranks of a deadlock in which all seemed to wait, until they have stopped."""
+
+    def after_deadlock(self, hang: Hang | None, now: float) -> list[Effect]:
+        """Order the ranks killed whose hosts are stuck, once the recovery has been announced."""
+        if hang is not None and hang.cause is Cause.NETWORK:
+            self._suspects = {rank.device: rank for rank in self._job.stalls.workers}
+        return self._blame(hang, now)
+
+    def after_aborts(self, now: float) -> list[Effect]:
+        """Order the worker of a hung GPU killed, once all ranks have stopped.
+
+        If this returns anything, the next plan must wait for that failure.
+        """
+        job, suspects, self._suspects = self._job, self._suspects, {}
+        late = [it.member for it in job.quiescence.answers.by_member.values() if it.is_late]
+        # Several may wait for each other in kernels that no abort ends, such as DeepEP's.
+        if len(late) != 1 or late[0].device not in suspects or job.quiescence.lost:
+            return []
+        job.quiescence.await_failure(late[0])
+        hang = Hang(Cause.KERNEL, (suspects[late[0].device],))
+        return [hang_entry(hang, job.step_in_flight()), *self._blame(hang, now)]
+
+    def _blame(self, hang: Hang | None, now: float) -> list[Effect]:
+        job, workers = self._job, self._job.members.workers()
+        culprits = hang.named if hang and hang.cause in (Cause.STUCK, Cause.KERNEL) else ()
+        devices = [rank.device for rank in culprits]
+        if job.ran == max(job.plans) and job.stalls.is_in_step:
+            error = str(hang or "all ranks wait for each other")
+            job.attempts.record_error(ErrorKind.HANG, error, now, devices=devices)
+        hung = (workers[device] for device in devices if device in workers)
+        return [Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in hung]

@@ -1,0 +1,68 @@
+"""Reads what torch records about this rank's process groups anyway.
+
+Nothing here calls CUDA, which might block with the GIL while the GPU hangs.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from everstep.trainer.megatron_loop.communicators.c10d import all_groups
+
+
+def collectives_begun() -> dict[str, int]:
+    """Return the number of collectives that the host has launched in each process group."""
+    begun = {}
+    for name, group in _comparable_groups():
+        # Not every backend counts.
+        with suppress(RuntimeError):
+            begun[name] = group._get_sequence_number_for_group()
+    return begun
+
+
+def first_unfinished() -> dict[str, int]:
+    """Return the number of the first launched collective that the GPU has not finished, by group.
+
+    The result is empty if NCCL's flight recorder is off.
+    """
+    dump = getattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", None)
+    # To list the collectives themselves, torch would query their CUDA events.
+    recorded = json.loads(dump(includeCollectives=False)).get("pg_status", {}) if dump else {}
+    unfinished = {}
+    for name, group in _comparable_groups():
+        # A kept communicator has the name of its first group in the recorder.
+        if status := recorded.get(str(getattr(_backend_of(group), "uid", None))):
+            finished = int(status["last_completed_collective"])
+            if finished < int(status["last_enqueued_collective"]):
+                unfinished[name] = max(finished, 0) + 1
+    return unfinished
+
+
+def failed_groups() -> list[str]:
+    """Return the process groups in which NCCL has reported an error."""
+    return [group.group_desc for group in all_groups() if has_failed(_backend_of(group))]
+
+
+def has_failed(backend: Any) -> bool:
+    """Return whether torch's watchdog has seen an error of NCCL, which a timeout is not."""
+    with suppress(AttributeError, RuntimeError):
+        return bool(backend.get_error().name == "COMM_ERROR")
+    return False
+
+
+def _comparable_groups() -> Iterator[tuple[str, Any]]:
+    for group in all_groups():
+        # The stages of a pipeline send different numbers of messages.
+        if group.size() > 1 and "PIPELINE" not in group.group_desc:
+            yield f"{group.group_desc} ({group.group_name})", group
+
+
+def _backend_of(group: Any) -> Any:
+    with suppress(RuntimeError):
+        return group._get_backend(torch.device("cuda"))
+    return None
