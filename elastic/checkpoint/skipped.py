@@ -17,6 +17,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     point_tracker_at,
     tracked_iteration,
 )
+from everstep.elastic.snapshots.files import shards_on_disk
 
 SKIPPED: Final = "everstep/skipped"
 
@@ -27,19 +28,43 @@ def set_aside(save: str, iteration: int) -> list[Path]:
     The tracker then names the newest checkpoint that is left. Whatever lies beyond the tracker
     stays, such as the base of a fine-tuning run. Raises OSError, and may then be repeated.
     """
-    tracked, skipped = tracked_iteration(save) or 0, Path(save, SKIPPED)
-    if tracked <= iteration:
-        return []
-    if not iterations(save) and not iterations(skipped):
-        # With --freeze-all-layers, the tracker is all that Megatron saves.
-        point_tracker_at(save, iteration or None)
-        return []
-    newer = (number for number in iterations(save) if iteration < number <= tracked)
+    tracked = tracked_iteration(save) or 0
+    return _move_checkpoints(save, iteration, tracked) if tracked > iteration else []
+
+
+def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
+    """Do as `set_aside` for all that was saved after `iteration`, up to iteration `last`.
+
+    That includes snapshots, and asynchronous saves that the tracker does not name yet.
+    """
+    moved = _move_checkpoints(save, iteration, last)
+    snapshots = (each.snapshot for each in shards_on_disk(save))
+    newer = (Path(each.folder_in(save)) for each in snapshots if each.step >= iteration)
+    return moved + [_move(folder, Path(save, SKIPPED)) for folder in newer]
+
+
+def _move_checkpoints(save: str, iteration: int, last: int) -> list[Path]:
+    # The newest goes first and the tracker last. After a crash in between, Megatron thus fails to
+    # find its checkpoint, and neither loads nor overwrites one that was to be moved.
+    skipped = Path(save, SKIPPED)
+    newer = (number for number in iterations(save)[::-1] if iteration < number <= last)
     moved = [_move(folder_of(save, number), skipped) for number in newer]
-    complete = complete_iterations(save)
-    left = (n for n in iterations(save) if n == iteration or (n < iteration and n in complete))
-    point_tracker_at(save, max(left, default=None))
-    return moved
+    if iteration < (tracked_iteration(save) or 0) <= last:
+        point_tracker_at(save, _newest_left(save, iteration))
+    return moved[::-1]
+
+
+def _newest_left(save: str, iteration: int) -> int | None:
+    if not iterations(save) and not iterations(Path(save, SKIPPED)):
+        # With --freeze-all-layers, the tracker is all that Megatron saves.
+        return iteration or None
+    complete = {iteration, *complete_iterations(save)}
+    for number in iterations(save)[::-1]:
+        # With --ckpt-format torch, no file shows that a checkpoint is complete.
+        ranks = folder_of(save, number).glob("mp_rank_*")
+        if number <= iteration and (number in complete or any(ranks)):
+            return number
+    return None
 
 
 def _move(folder: Path, into: Path) -> Path:

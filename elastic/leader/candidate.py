@@ -157,6 +157,8 @@ class Candidate:
                 if recorder.is_concluded:
                     return finish
                 await term.conclude(finish)
+            if self._save is not None:
+                await self._save.finish(recorder.journaled)
             problem = await writes.conclude()
         finally:
             recorder.abandon()

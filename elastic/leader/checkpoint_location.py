@@ -7,6 +7,7 @@ the background, reports its findings as events, and retries failed operations.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import TypeVar
@@ -25,6 +26,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     tracked_iteration,
 )
 from everstep.elastic.checkpoint.owner import check_sole
+from everstep.elastic.checkpoint.rollbacks import finish_rollbacks
 from everstep.elastic.controller.events import (
     CheckpointsFound,
     CleanCheckpoints,
@@ -32,6 +34,7 @@ from everstep.elastic.controller.events import (
     LocationFailed,
     SnapshotsFound,
 )
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.snapshots.files import shards_on_disk
 
@@ -42,7 +45,9 @@ RETRY_SECONDS = 5.0
 SLOW_SECONDS = 10.0
 """The time after which a checkpoint location that does not answer counts as failing."""
 END_SECONDS = 10.0
-"""The time allowed for the remaining checkpoint deletions when the job has ended."""
+"""The time allowed for the remaining work on checkpoints when the job has ended."""
+
+_log = logging.getLogger(__name__)
 
 
 class FolderLocation:
@@ -84,6 +89,19 @@ class SaveLocation:
     async def read(self) -> SnapshotsFound:
         """List the snapshots and checkpoints. This may raise any exception or hang."""
         return await _in_thread(self._read)
+
+    async def finish(self, journaled: Journaled) -> None:
+        """Carry out a rollback after which the job has ended without training again."""
+        try:
+            work = _in_thread(lambda: finish_rollbacks(self._save, journaled))
+            await asyncio.wait_for(work, END_SECONDS)
+        except OSError as error:
+            _log.warning(
+                "The last rollback may be unfinished in %s (%r). Before you resume under torchrun, "
+                "repeat it with `everstep rollback`.",
+                self._save,
+                error,
+            )
 
     def _read(self) -> SnapshotsFound:
         # Megatron writes its tracker last, so a later directory may still lack some files.

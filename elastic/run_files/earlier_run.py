@@ -17,7 +17,12 @@ from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotWrittenEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, FaultInjectedEntry
-from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry, WorkersReadyEntry
+from everstep.elastic.protocol.journal.job import (
+    FinishEntry,
+    RestartEntry,
+    StartEntry,
+    WorkersReadyEntry,
+)
 from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry
@@ -42,7 +47,7 @@ class EarlierRun:
     """All settings, by section."""
     committed_steps: int = 0
     completed: bool = False
-    """Whether the run ended because it had no steps left."""
+    """Whether the run ended because it had no steps left, and was not rolled back since."""
     fired: frozenset[int] = frozenset()
     """The ids of the injected faults that have fired."""
     lives: Mapping[int, int] = field(default_factory=dict)
@@ -79,7 +84,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     lives: dict[int, int] = {}
     on_disks: set[CheckpointId] = set()
     left_out: list[Range] = []
-    first_step, has_saved = None, False
+    first_step, has_saved, is_rolled_back = None, False, False
     for entry in read_journal(run_dir):
         has_saved |= isinstance(entry, CheckpointEntry | SnapshotWrittenEntry)
         match entry:
@@ -98,8 +103,12 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
                 fired.add(entry.fault)
             case CheckpointEntry(tier=Tier.LOCAL):
                 on_disks.add(CheckpointId(entry.step, entry.generation))
-            case RollbackEntry(data=(first, last)):
-                left_out.append(Range(first, last + 1))
+            case RollbackEntry():
+                left_out += entry.skipped
+                has_saved &= entry.resume_step > (first_step or 0)
+                is_rolled_back = entry.resume_step < entry.step
+            case FinishEntry():
+                is_rolled_back = False
             case WorkersReadyEntry():
                 _count_lives(lives, entry.ready)
             case FailureEntry(member=str(member)):
@@ -112,7 +121,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
         settings=begun.settings or {},
         config=_read_config(run_dir),
         committed_steps=max((line.step for _, line in steps), default=-1) + 1,
-        completed=read_summary(run_dir).get("outcome") == "completed",
+        completed=read_summary(run_dir).get("outcome") == "completed" and not is_rolled_back,
         fired=frozenset(fired),
         lives=lives,
         on_disks=frozenset(on_disks),

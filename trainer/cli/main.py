@@ -29,6 +29,7 @@ from everstep.trainer.cli.options import TORCHRUN, Overrides, load_job, refuse, 
 from everstep.trainer.cli.overview import GroupedCommands
 from everstep.trainer.cli.plan import check_model, plan
 from everstep.trainer.cli.profile import profile
+from everstep.trainer.cli.rollback import rollback
 from everstep.trainer.cli.run import run
 from everstep.trainer.cli.scale import scale
 from everstep.trainer.cli.simulate import simulate
@@ -297,6 +298,7 @@ for command in (
     hosts.drain,
     update,
     scale,
+    rollback,
     profile,
     inject,
     chaos,

@@ -23,6 +23,7 @@ GROUPS: Final = {
     "Change a running job": {
         "update": "Change the learning rate, data or code between two steps.",
         "scale": "Change the number of data-parallel replicas.",
+        "rollback": "Return to an earlier iteration, and skip bad batches.",
         "drain": "Move a node's work to the other nodes.",
         "stop": "Stop a job that uses etcd, and free its name.",
     },

@@ -105,6 +105,10 @@ class Loop(ABC, Generic[Found]):
         """Return the request that `everstep update` sends, given its --file. Raises ValueError."""
 
     @abstractmethod
+    def rollback_problem(self) -> str | None:
+        """Return why `everstep rollback` does not apply, as the words after "The job"."""
+
+    @abstractmethod
     def has_single_copy(self, replicas: int) -> bool:
         """Return whether shrinking to `replicas` leaves no second copy of the training state."""
 

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import TypeVar
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, mend_tracker, tracked_iteration
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
+from everstep.elastic.checkpoint.rollbacks import roll_back
 from everstep.elastic.checkpoint.skipped import set_aside
+from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.interruption import in_background
 from everstep.trainer.megatron_loop.load_errors import diagnosed
+from everstep.trainer.script.torchrun_flags import how_to_reproduce
 
 T = TypeVar("T")
 
@@ -58,29 +63,49 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
     A job that can load nothing, or only evaluates, thus leaves them where they are. No rank can
-    save a later iteration before rank 0 is done with this.
+    save a later iteration before rank 0 is done with this. It also records the skipped iterations.
     """
-    plan, config, flags = assignment.plan, assignment.config, assignment.config.megatron.load
-    if assignment.rank or not config.checkpoint.is_on:
+    plan, config, snapshots = assignment.plan, assignment.config, assignment.snapshots
+    if assignment.rank:
         return
-    if assignment.snapshots.holders and not plan.rolls_back:
-        # Nothing is skipped, and a recovery from memory must not depend on storage.
+    if plan.left_out:
+        print(f"everstep: {how_to_reproduce(config, plan.left_out)}", flush=True)
+    if not config.checkpoint.is_on:
         return
+    abandoned = Range(iteration, snapshots.abandoned) if snapshots.abandoned > iteration else None
+    save, skips = config.checkpoint.location, _skips_of_rollbacks(assignment)
+    record = partial(roll_back, save, abandoned, skips, plan.generation)
+    if snapshots.holders and not (plan.rolls_back or abandoned):
+        # A recovery from memory must not depend on storage, and the journal has the skips too.
+        if skips:
+            in_background(record, "recording-skips")
+        return
+    for folder in _in_save(assignment, record) + _move_newer(assignment, iteration):
+        print(
+            f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
+            f"moved to {folder}. It stays there until you delete it."
+        )
+
+
+def _skips_of_rollbacks(assignment: Assignment) -> list[Range]:
+    """Return the plan's skips without data.leave_out, which applies only while it is set."""
+    steps = {step for part in assignment.plan.left_out for step in range(part.start, part.stop)}
+    return [Range(step, step + 1) for step in steps.difference(assignment.config.data.leave_out)]
+
+
+def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
+    """Move the checkpoints that the job has passed over, such as damaged ones."""
+    save, flags = assignment.config.checkpoint.location, assignment.config.megatron.load
     # The initial weights of such a run are in --save, under the iteration of another run.
     has_initial = (flags.finetune or flags.iteration is not None) and _loads_from_save(assignment)
-    if has_initial and plan.checkpoint is None:
-        return
-    save = config.checkpoint.location
+    if has_initial and assignment.plan.checkpoint is None:
+        return []
     if not iteration and (saved := _in_save(assignment, partial(tracked_iteration, save))):
         raise RuntimeError(
             f"The job would start from its initial weights, but {save} now has a checkpoint of "
             f"iteration {saved}. Start the job again to resume from it."
         )
-    for folder in _in_save(assignment, partial(set_aside, save, iteration)):
-        print(
-            f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
-            f"moved to {folder}. It stays there until you delete it."
-        )
+    return _in_save(assignment, partial(set_aside, save, iteration))
 
 
 def chosen_iteration(assignment: Assignment) -> int | None:

@@ -31,6 +31,14 @@ TAKE_SECONDS = 90.0
 minute to appear."""
 
 
+def config_of_run(run_dir: Path) -> RunConfig:
+    """Return the settings of a run's last start. Raises ValueError."""
+    settings = read_config(run_dir)
+    # The store's password is not stored, and is not needed here.
+    store = {**settings.get("store", {}), "user": None, "password_env": None}
+    return RunConfig.model_validate({**settings, "store": store})
+
+
 class RunningJob:
     """The job that runs in a directory. `listener` receives its new steps and journal entries.
 
@@ -39,10 +47,7 @@ class RunningJob:
 
     def __init__(self, run_dir: Path) -> None:
         self.run_dir, self._reader = run_dir, open_run(run_dir)
-        settings = read_config(run_dir)
-        # The store's password is not stored, and is not needed here.
-        store = {**settings.get("store", {}), "user": None, "password_env": None}
-        self.config = RunConfig.model_validate({**settings, "store": store})
+        self.config = config_of_run(run_dir)
         self.loop = loop_of(self.config)
         self.stats = JobStats()
         self.listener: Listener = lambda _entry: None

@@ -68,6 +68,13 @@ def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[Change]
             yield Change(name, old.get(name), new.get(name))
 
 
+def last_values(arguments: Sequence[str], name: str) -> list[str]:
+    """Return the values of an option where it is given last, or [] if it is absent."""
+    given = (words for each, words in reversed(_options(arguments)) if each == name)
+    first, *rest = next(given, [name])
+    return [*first.split("=", 1)[1:], *rest]
+
+
 def _values(arguments: Sequence[str]) -> dict[str, str]:
     """Return the values of each option by its name. The values of a repeated option are joined."""
     found: dict[str, str] = {}

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.gpu.megatron_loop import test_rollback_requests as rollbacks
 from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
@@ -87,3 +88,11 @@ def test_a_rank_that_stays_drops_its_pending_save(stock, tmp_path):
     )
     check_in_place(job, stock(*FLAGS, ranks=2, transformer_engine=True), kept=[1])
     assert {each["step"] + 1 for each in job.entries("checkpoint")} == {3, 6, 8}
+
+
+@pytest.mark.chaos
+def test_a_rollback_abandons_a_save_that_has_just_begun(stock, tmp_path):
+    saving = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
+    job, flags = rollbacks.roll_back_while_running(tmp_path, saving, gpus=1)
+    whole = stock(*rollbacks.FLAGS, flags, transformer_engine=True)
+    assert not bit_differences(job.ranks, whole, from_step=3)

@@ -102,6 +102,9 @@ class SaveDirectory:
         written = (files.snapshot.step for files in self.complete())
         return max((*self.checkpoints.keys() - self.damaged, *written), default=-1)
 
+    async def finish(self, _journaled: object) -> None:
+        """Leave an unfinished rollback to the next start, as a leader that is killed does."""
+
     async def read(self) -> SnapshotsFound:
         """In place of the leader's `SaveLocation`."""
         await asyncio.sleep(max(self.seconds_left(Outage.STALLS), 0.0) + self.clock.delay())

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.rollbacks import Record, read_record
 from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -28,15 +30,19 @@ class History:
     Every recovery starts a new numbered generation of the run, and `generation` is the latest.
     `checkpoints` maps each saved iteration to the generation that saved it last. `first_iteration`
     is the iteration count at the run's first start. `update` has the ID and the settings of the
-    run's latest `everstep update`, if there was one.
+    run's latest `everstep update`, if there was one. `skips` has the steps that rollbacks have
+    skipped, also those of earlier runs in `save`, and `unfinished` the abandoned steps whose
+    checkpoints are still in place. `last_at` is the time of the last entry.
     """
 
-    def __init__(self, run_dir: Path | None = None) -> None:
+    def __init__(self, run_dir: Path | None = None, save: str = "") -> None:
         journaled = Journaled()
         starts: list[int] = []
         self.update: Mapping[str, Any] | None = None
+        self.last_at = 0.0
         for entry in read_journal(run_dir) if run_dir else ():
             journaled.add(entry)
+            self.last_at = entry.at
             match entry:
                 case PlanEntry():
                     starts.append(entry.resume_step)
@@ -54,12 +60,22 @@ class History:
         self.first_iteration = starts[0] if starts else 0
         self._discarded_steps = tuple((entry.generation, entry.step) for entry in rollbacks)
         self._corrupt = CorruptSteps(journaled)
+        record = read_record(save) if save else Record()
+        self.skips, self.unfinished = record.skips(journaled), record.unfinished(journaled)
+        self._cleared_for = min(record.generation, self.generation + 1)
+        """Rollbacks before this generation have moved their checkpoints away. If `save` has one of
+        the same iteration, it was saved since, perhaps under torchrun."""
         # The run may have started from a checkpoint that torchrun saved.
         self._loaded = set(starts)
 
+    def checkpoint_of(self, iteration: int) -> CheckpointId:
+        """Return an ID for a sound checkpoint, which no rollback so far rules out."""
+        return CheckpointId(iteration - 1, max(self.generation, self._cleared_for))
+
     def is_corrupt(self, iteration: int) -> bool:
-        """Return whether the checkpoint of an iteration may have corrupt weights."""
-        return self._corrupt.include(self.checkpoints.get(iteration, 0), iteration - 1)
+        """Return whether the checkpoint of an iteration was abandoned by a rollback."""
+        generation = max(self.checkpoints.get(iteration, 0), self._cleared_for)
+        return self._corrupt.include(generation, iteration - 1)
 
     def sound_before(self, iteration: int) -> list[int]:
         """Return the checkpointed iterations before `iteration` that the job may resume from.

@@ -131,6 +131,10 @@ class MegatronLoop(Loop[MegatronStart]):
             )
         return request
 
+    def rollback_problem(self) -> str | None:
+        """Accept the command."""
+        return None
+
     def has_single_copy(self, replicas: int) -> bool:
         """Return whether the job shrinks to one node, which then holds all snapshots."""
         parallel = self.config.parallel

@@ -66,6 +66,13 @@ class RestartsLoop(MegatronLoop):
             "Stop the job, and start it with the new command."
         )
 
+    def rollback_problem(self) -> str | None:
+        """Refuse the command, since the script decides what it loads."""
+        return (
+            "cannot be rolled back, because everstep only restarts its command. Stop it, and have "
+            "the script load an earlier checkpoint."
+        )
+
     def fault_problems(self, fault: Fault) -> Iterable[str]:
         """Accept only the kill of a worker or a node, at no particular step."""
         is_kill = fault.kind is FaultInjection.SIGKILL

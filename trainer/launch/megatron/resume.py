@@ -29,15 +29,18 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     tracked_iteration,
 )
 from everstep.elastic.checkpoint.retries import is_transient, retried
+from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import command_shape
+from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.health.formatting import counted
+from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated, value_of, with_settings
@@ -81,6 +84,10 @@ class MegatronStart(Resumable):
     """
     update: Update | None = None
     """The `everstep update` that stays in effect when the run resumes."""
+    skips: tuple[Range, ...] = ()
+    """The steps that rollbacks have skipped."""
+    abandoned: int = 0
+    """The last iteration that a rollback abandoned, if the job was killed before finishing it."""
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -94,7 +101,7 @@ class MegatronStart(Resumable):
     def shaped(self, shape: JobShape) -> JobShape:
         """Add the job's starting point to `shape`, the description of the job for the controller.
 
-        The starting point is the first step, the checkpoint and the last `everstep update`.
+        That is the first step, the checkpoint, the skips and the last `everstep update`.
         """
         assert shape.megatron is not None
         rules = replace(
@@ -103,8 +110,9 @@ class MegatronStart(Resumable):
             saved=self.checkpoint,
             snapshot_on_disk=self.snapshot_on_disk,
             update=self.update,
+            abandoned=self.abandoned,
         )
-        return replace(shape, megatron=rules)
+        return replace(shape, megatron=rules, left_out=merged((*shape.left_out, *self.skips)))
 
     def is_done(self, config: RunConfig) -> bool:
         """Return whether the run has completed its steps, allowing for any `everstep update`."""
@@ -172,12 +180,13 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     """Return the job's first iteration and checkpoint, given the `earlier` run. Raises OSError."""
     load = config.megatron.load
     save = config.checkpoint.location if config.checkpoint.is_on else ""
-    history = History(run_dir) if earlier is not None else History()
+    history = History(run_dir if earlier is not None else None, save)
     saved = _latest_in(save, history, is_bridge=config.megatron.bridge) if save else None
-    found = MegatronStart(earlier, save=save, saved=saved)
+    abandoned = history.unfinished.stop if history.unfinished else 0
+    found = MegatronStart(earlier, save=save, saved=saved, skips=history.skips, abandoned=abandoned)
     is_same_job = earlier is not None and earlier.job == config.job
     # If --load equals --save, the checkpoint may be the user's initial one.
-    may_be_initial = is_same_folder(load.folder, save) and not history.checkpoints
+    may_be_initial = is_same_folder(load.folder, save) and not (history.checkpoints or abandoned)
     if saved and is_same_job and not (may_be_initial and tracked_iteration(save)):
         found = _resumed(found, saved, history, load)
     else:
@@ -223,8 +232,14 @@ def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path
     earlier, save = found.earlier, found.save
     anew = "To start again from the initial weights, choose another --save and --run-dir."
     if found.is_own_save:
-        if not found.iteration:
+        if not found.iteration and (earlier is None or earlier.has_saved):
             raise NotResumable(f"All checkpoints in {save} may have corrupt weights. {anew}")
+    elif earlier is not None and earlier.has_saved and iterations(Path(save, SKIPPED)):
+        if not found.iteration:
+            raise NotResumable(
+                f"The run has abandoned all its checkpoints, which are in {save}/{SKIPPED}. To "
+                f"start again from the initial weights, run `everstep rollback {run_dir} --to 0`."
+            )
     elif earlier is not None and earlier.has_saved:
         raise _NothingSaved(
             f"The run in {run_dir} has saved its state, but {save} has none of it. Check that the "
@@ -247,8 +262,7 @@ def _ignored_step(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
     if load.step and load.step != found.iteration:
         yield (
             f"--ckpt-step {load.step} is ignored, because it applies only to a run's first start. "
-            f"To roll back to iteration N, give --load {found.save} --ckpt-step N with a new "
-            "--save and, if you set one, a new --run-dir."
+            "To return to an earlier iteration, use `everstep rollback`."
         )
 
 
@@ -306,20 +320,20 @@ def _with_update(
 def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:
     """Return the iteration and the checkpoint from which a run resumes. Raises OSError.
 
-    `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if its weights
-    may be corrupt.
+    `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if a rollback
+    has abandoned it.
     """
     found, sound = replace(found, is_own_save=True), [saved]
     if history.is_corrupt(saved):
         note = (
-            f"The checkpoint of iteration {saved} is not loaded, because its weights may be "
-            "corrupt."
+            f"The checkpoint of iteration {saved} is not loaded, because a rollback has "
+            "abandoned it."
         )
         found = replace(found, notes=(note,))
         older = history.sound_before(saved)
         sound = [number for number in older if Path(found.save, f"iter_{number:07}").is_dir()]
     if sound:
-        checkpoint = CheckpointId(max(sound) - 1, history.generation)
+        checkpoint = history.checkpoint_of(max(sound))
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
     if is_same_folder(load.folder, found.save):
         # The ranks then load what they loaded at the run's first start.

@@ -140,6 +140,13 @@ class OwnLoop(Loop[OwnStart]):
         overrides = overrides_of(file, request.overrides, self.config)
         return msgspec.structs.replace(request, overrides=overrides, replaces_all=True)
 
+    def rollback_problem(self) -> str | None:
+        """Point to the option that does the same at a resume."""
+        return (
+            "runs everstep's own loop. Stop it, and resume it with `--from-step STEP`. To skip "
+            "batches, list them in data.leave_out."
+        )
+
     def has_single_copy(self, replicas: int) -> bool:
         """Return whether only one replica or EP group is left."""
         return replicas == self._replicas_per_copy

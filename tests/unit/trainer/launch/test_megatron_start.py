@@ -374,7 +374,7 @@ def test_a_resume_says_that_it_ignores_ckpt_step_and_how_to_roll_back(job):
     job.has_snapshot(SnapshotId(1, 24))
     said = job.prepare(folder=job.save, step=10).found.describe(job.run_dir)
     assert "resumes after iteration 25" in said and "--ckpt-step 10 is ignored" in said
-    assert f"--load {job.save} --ckpt-step N with a new --save" in said
+    assert "use `everstep rollback`" in said
     job.settings["checkpoint"]["location"] = str(job.folder / "new")
     job.run_dir = job.folder / "new/run"
     assert job.start(folder=job.save, step=10) == (10, False)

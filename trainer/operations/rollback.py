@@ -1,0 +1,258 @@
+"""Carries out ``everstep rollback``: through the controller, or on the files of a stopped job."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from uuid import uuid4
+
+import typer
+
+from everstep.elastic.checkpoint.megatron_tracker import tracked_iteration
+from everstep.elastic.checkpoint.owner import FolderTaken, Owner
+from everstep.elastic.checkpoint.rollbacks import roll_back
+from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.elastic.protocol.data_order import merged
+from everstep.elastic.protocol.journal.encoding import encode_entry
+from everstep.elastic.protocol.journal.recovery import ResumedEntry
+from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
+from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
+from everstep.elastic.protocol.messages import RollbackRequested
+from everstep.elastic.run_files.job_stats import ENDED, Condition
+from everstep.elastic.run_files.lines import LineFile
+from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, RunDirTaken, held
+from everstep.elastic.snapshots.files import shards_on_disk
+from everstep.health.formatting import duration
+from everstep.ntp.layout.ranges import Range
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.updated import with_settings
+from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.model.megatron_checkpoints import SNAPSHOT, looks_whole, stored_in
+from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
+from everstep.trainer.script.torchrun_flags import how_to_reproduce
+from everstep.trainer.views.status import StatusReader
+
+
+class Rollback:
+    """The rollback of the run in a directory. Every method may raise ValueError and OSError."""
+
+    def __init__(self, run_dir: Path) -> None:
+        self._run_dir, self._status = run_dir, StatusReader(run_dir).read()
+        config = config_of_run(run_dir)
+        if problem := loop_of(config).rollback_problem():
+            raise ValueError(f"The job in {run_dir} {problem}")
+        self._save = config.checkpoint.location if config.checkpoint.is_on else ""
+        self._history = history = History(run_dir, self._save)
+        self._config = with_settings(config, history.update["settings"] if history.update else {})
+
+    def show(self) -> None:
+        """Print where the run can return to, and what it skips."""
+        typer.echo(self._choices())
+        self._show_skips()
+
+    def carry_out(self, request: RollbackRequested) -> ExitCode:
+        """Roll the job back, and return the command's exit code."""
+        self._check_skips(request.skips)
+        with ExitStack() as locks:
+            if is_stopped := self._lock_if_stopped(locks):
+                self._change_files(request)
+        if not (is_stopped or self._ask_controller(request)):
+            return ExitCode.UNANSWERED
+        self._show_skips()
+        return ExitCode.COMPLETED
+
+    def _check_skips(self, skips: tuple[Range, ...]) -> None:
+        if skips and (why := self._config.megatron.why_no_skips):
+            raise ValueError(f"--skip: This job cannot skip iterations, because {why}.")
+        if skips and (last := skips[-1].stop) > (steps := self._config.train.steps):
+            raise ValueError(f"--skip: The run has {steps} iterations, so it cannot skip {last}.")
+
+    def _lock_if_stopped(self, locks: ExitStack) -> bool:
+        """Return whether the job has ended or was killed, and if so keep it from starting."""
+        run_dir, condition = self._run_dir, self._status.condition
+        has_launcher = (run_dir / LOCK).exists()
+        # A job with its own etcd outlives its controllers, so there silence proves nothing.
+        is_silent = condition is Condition.SILENT and (run_dir / "allocations").exists()
+        if not (condition in ENDED or has_launcher or is_silent):
+            return False
+        try:
+            if has_launcher:
+                locks.enter_context(held(run_dir))
+            if Path(self._save).is_absolute() and Path(self._save).is_dir():
+                who = f"`everstep rollback` on {socket.gethostname()}"
+                owner = Owner(self._save, f"rollback-{uuid4().hex[:8]}", who)
+                locks.callback(owner.remove)
+                owner.claim(typer.echo)
+                locks.enter_context(owner.renewed())
+        except (RunDirTaken, FolderTaken):
+            if condition not in ENDED:
+                return False
+            raise ValueError(
+                f"The job in {run_dir} is just starting or ending, or another run uses its --save. "
+                "Try again in a moment, or give the directory of that run."
+            ) from None
+        return True
+
+    def _ask_controller(self, request: RollbackRequested) -> bool:
+        """Have the running job roll back, and return whether it has answered."""
+        job, answers, trained = RunningJob(self._run_dir), list[RollbackEntry](), [0]
+
+        def listen(entry: object) -> None:
+            match entry:
+                case RollbackRefusedEntry(request=request.id):
+                    raise ValueError(f"--to {request.step}: {entry.reason}.")
+                case RollbackEntry(request=request.id):
+                    answers.append(entry)
+                case ResumedEntry():
+                    trained.append(entry.generation)
+
+        job.listener = listen
+        job.request(request)
+        if not _wait(job, lambda: answers):
+            typer.echo("Repeat the command to roll back the stopped job.", err=True)
+            return False
+        typer.echo(_returns_to(answers[0].resume_step, request))
+        if _wait(job, lambda: trained[-1] > answers[0].generation):
+            typer.echo("It is training again.")
+        if self._save and Path(self._save, SKIPPED).is_dir():
+            typer.echo(f"Abandoned checkpoints are in {Path(self._save, SKIPPED)}.")
+        return True
+
+    def _change_files(self, request: RollbackRequested) -> None:
+        """Journal the rollback as a controller would, and then carry it out in --save."""
+        save, history = self._save, self._history
+        self._check_save()
+        snapshots = (each.snapshot.step + 1 for each in shards_on_disk(save))
+        reached = max(self._status.step + 1, self._tracked(), *snapshots)
+        if request.step > reached:
+            raise ValueError(
+                f"--to {request.step}: The run has only reached iteration {reached}. "
+                f"{self._choices()}"
+            )
+        iteration = self._newest_up_to(request.step)
+        # The step in flight may have begun a checkpoint.
+        abandoned = Range(iteration, reached + 1)
+        self._journal(request, abandoned)
+        skips = *history.skips, *request.skips
+        for folder in roll_back(save, abandoned, skips, history.generation + 1):
+            typer.echo(f"Moved {folder.name} to {folder.parent}.")
+        typer.echo(f"{_returns_to(iteration, request)} Start it with its usual command.")
+        if (tracked := tracked_iteration(save)) and tracked != iteration:
+            typer.echo(f"That is a snapshot, so torchrun would resume from iteration {tracked}.")
+
+    def _check_save(self) -> None:
+        run_dir, save = self._run_dir.resolve(), self._save
+        if not save:
+            raise ValueError("The job has stopped and has no --save, so it has no earlier state.")
+        if not Path(save).is_dir():
+            raise ValueError(f"--save {save} is missing. Check that the storage is mounted.")
+        original = Path(save, run_dir.name).resolve()
+        is_in_a_save = tracked_iteration(run_dir.parent) is not None
+        if is_in_a_save and original != run_dir and (original / JOURNAL).exists():
+            raise ValueError(
+                f"{run_dir} is a copy of {original}, and still names the checkpoints in {save}. "
+                "Start the job with its new --save first."
+            )
+
+    def _journal(self, request: RollbackRequested, abandoned: Range) -> None:
+        # The job's clock has stopped, and the time since is not the job's.
+        at, generation = self._history.last_at, self._history.generation
+        first, last = abandoned.start, abandoned.stop - 1
+        ranges = [(part.start, part.stop - 1) for part in request.skips]
+        entries = (
+            StepsCorruptEntry(at=at, generation=generation, step=first, last_step=last),
+            RollbackEntry(
+                at=at,
+                generation=generation,
+                step=last,
+                data=ranges[0] if ranges else None,
+                more_data=tuple(ranges[1:]),
+                resume_step=first,
+                request=request.id,
+                reason="a user asked for it while the job was stopped",
+            ),
+        )
+        LineFile(self._run_dir / JOURNAL).append(b"".join(map(encode_entry, entries)))
+
+    def _newest_up_to(self, wanted: int) -> int:
+        """Return the iteration from which a stopped job resumes if it keeps at most `wanted`."""
+        snapshots, checkpoints = self._snapshots(), self._checkpoints()
+        for iteration in sorted({*snapshots, *checkpoints}, reverse=True):
+            if iteration <= wanted:
+                if iteration in snapshots or looks_whole(checkpoints[iteration]):
+                    return iteration
+                raise ValueError(
+                    f"--to {wanted}: {checkpoints[iteration]} is damaged. {self._choices()}"
+                )
+        # A mistyped number must not undo the whole run.
+        if wanted == self._beginning():
+            return wanted
+        raise ValueError(f"--to {wanted}: No saved state is that old. {self._choices()}")
+
+    def _tracked(self) -> int:
+        """Return the iteration in the tracker, unless that is the base of a fine-tuning run."""
+        load = self._config.megatron.load
+        may_be_base = load.finetune and is_same_folder(load.folder, self._save)
+        if may_be_base and not self._history.checkpoints:
+            return 0
+        return tracked_iteration(self._save) or max(self._history.checkpoints, default=0)
+
+    def _checkpoints(self) -> dict[int, Path]:
+        tracked = self._tracked()
+        return {
+            each.iteration: each.folder
+            for each in stored_in(Path(self._save))
+            if each.format != SNAPSHOT and each.is_complete and 0 < each.iteration <= tracked
+            if not self._history.is_corrupt(each.iteration)
+        }
+
+    def _snapshots(self) -> set[int]:
+        return {
+            each.snapshot.step + 1
+            for each in shards_on_disk(self._save)
+            if len(each.ranks) == each.world_size and self._history.has_snapshot(each.snapshot)
+        }
+
+    def _beginning(self) -> int | None:
+        """Return the iteration of the run's first start, unless it loaded that from --save."""
+        load, first = self._config.megatron.load, self._history.first_iteration
+        is_from_save = is_same_folder(load.folder, self._save) and (first or load.finetune)
+        return None if is_from_save else first
+
+    def _choices(self) -> str:
+        if not self._save:
+            return "The job has no --save, so it can only return to a snapshot in host memory."
+        choices = {} if (first := self._beginning()) is None else {first: " (the run's start)"}
+        choices |= dict.fromkeys(self._snapshots(), " (a snapshot)")
+        choices |= dict.fromkeys(self._checkpoints(), "")
+        listed = ", ".join(f"{number}{note}" for number, note in sorted(choices.items()))
+        return f"Iterations to return to: {listed or 'none'}."
+
+    def _show_skips(self) -> None:
+        by_setting = (Range(step, step + 1) for step in self._config.data.leave_out)
+        if skips := merged((*History(self._run_dir, self._save).skips, *by_setting)):
+            ranges = (f"{it.start + 1}-{it.stop}" if len(it) > 1 else str(it.stop) for it in skips)
+            typer.echo(f"Skipped iterations: {', '.join(ranges)}.")
+            typer.echo(how_to_reproduce(self._config, skips))
+
+
+def _returns_to(iteration: int, request: RollbackRequested) -> str:
+    why = f", its newest state up to {request.step}" * (iteration != request.step)
+    return f"The job returns to iteration {iteration}{why}."
+
+
+def _wait(job: RunningJob, happened: Callable[[], object]) -> bool:
+    """Show progress until `happened` is true. Return False if the job ends first."""
+    began, stats = time.monotonic(), job.stats
+    while not job.wait(happened, PROGRESS_SECONDS):
+        if job.is_over:
+            typer.echo(f"The job has ended. {outcome_line(stats.condition, stats.reason)}")
+            return False
+        waited = duration(round(time.monotonic() - began))
+        typer.echo(f"Waited {waited} so far. The job is {stats.condition}.")
+    return True
