@@ -109,7 +109,9 @@ def test_what_a_spike_comes_from_is_found_without_any_nan(tolerance: float, tmp_
     assert run.summary["lost_steps"] == 0
 
 
-@pytest.mark.parametrize("policy", ["continue", "skip_batch"])
+@pytest.mark.parametrize(
+    "policy", ["continue", pytest.param("skip_batch", marks=pytest.mark.chaos)]
+)
 def test_bad_data_cost_their_own_update(policy: str, tmp_path: Path, calm: Run) -> None:
     run = run_job(tmp_path / "job", [BAD_DATA], [*SMALL, f"rerun.on_correct_result={policy}"])
     assert run.exit_code == 0, run.output

@@ -63,7 +63,11 @@ def check_found(run: Run, step: int, replica: int, slot: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "state", ["master", pytest.param("first_moment", marks=pytest.mark.chaos), "second_moment"]
+    "state",
+    [
+        "master",
+        *(pytest.param(f"{it}_moment", marks=pytest.mark.chaos) for it in ("first", "second")),
+    ],
 )
 def test_a_bit_that_flips_at_rest_changes_nothing(state: str, tmp_path: Path, clean: Run) -> None:
     run = run_job(tmp_path / "job", [flip(EVERY, 1, 0, state=state)], SMALL)

@@ -16,11 +16,12 @@ EXACT = "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3"
 chaos = pytest.mark.chaos
 
 
+@chaos
 @pytest.mark.parametrize(
     ("flags", "tokens"),
     [
         pytest.param(T5, 16 + 8, id="T5"),
-        pytest.param(f"{BERT} --pipeline-model-parallel-size 2", 16, id="BERT", marks=chaos),
+        pytest.param(f"{BERT} --pipeline-model-parallel-size 2", 16, id="BERT"),
     ],
 )
 def test_a_spare_takes_a_lost_rank(stock, tmp_path, flags, tokens):

@@ -136,7 +136,7 @@ def test_a_node_that_goes_on_and_is_not_believed_is_found(monkeypatch: pytest.Mo
 
     taken = Stalls.record_stall
     monkeypatch.setattr(Stalls, "record_stall", take)
-    assert "everybody is said to wait, but" in first_violation()[0]
+    assert "everybody is said to wait, but" in first_violation(since=275)[0]
 
 
 def test_a_stall_that_counts_after_its_generation_is_found(

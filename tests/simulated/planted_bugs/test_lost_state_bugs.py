@@ -25,8 +25,8 @@ from everstep.elastic.leader.term import Term
 from everstep.trainer.config import megatron_defaults
 
 
-def violation():
-    return first_violation(seeds=250, world=OutageRun)[0]
+def violation(since=0):
+    return first_violation(since, seeds=250, world=OutageRun)[0]
 
 
 def violation_with(monkeypatch, *faults, script=""):
@@ -74,7 +74,7 @@ def test_snapshots_that_are_freed_with_the_registration_are_found(monkeypatch):
 
 def test_a_job_that_does_not_wait_for_nodes_to_rejoin_is_found(monkeypatch):
     monkeypatch.setattr(SnapshotSearch, "_await_nodes", lambda *_: None)
-    assert "was committed on living nodes" in violation()
+    assert "was committed on living nodes" in violation(since=125)
 
 
 def test_a_leader_that_knows_only_reported_checkpoints_is_found(monkeypatch):

@@ -44,7 +44,7 @@ def test_a_finalize_with_shares_of_two_steps_is_found(monkeypatch: pytest.Monkey
 
     add_shard = Saves._add_shard
     monkeypatch.setattr(Saves, "_add_shard", add)
-    assert "not whole" in first_violation(seeds=SEEDS)[0]
+    assert "not whole" in first_violation(since=75, seeds=SEEDS)[0]
 
 
 def test_the_newest_removed_before_the_next_is_finalized_is_found(

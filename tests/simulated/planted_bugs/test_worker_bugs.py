@@ -164,7 +164,7 @@ def test_a_group_that_is_kept_although_everybody_waits_in_it_is_found(
         return receive(decided, message)
 
     monkeypatch.setattr(WorkerMachine, "receive", keep)
-    found = first_violation()[0]
+    found = first_violation(since=90)[0]
     assert "is fenced, but works" in found or "is left waiting" in found
 
 
