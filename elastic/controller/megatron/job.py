@@ -31,12 +31,13 @@ from collections.abc import Collection, Iterable, Sequence
 
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.attempts import may_be_software
-from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
+from everstep.elastic.controller.events import Effect, SnapshotsFound
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
+from everstep.elastic.controller.megatron.hung_ranks import HungRanks
 from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
@@ -78,7 +79,6 @@ from everstep.elastic.protocol.messages import (
     ConnectionLost,
     DeviceNotice,
     Failed,
-    Fence,
     GuestsRefused,
     InPlaceFailed,
     PhaseDone,
@@ -101,8 +101,6 @@ from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
-from everstep.health.events import FaultKind
-from everstep.health.hangs import Cause
 
 HURRY = "the snapshot may have to be written at once"
 
@@ -139,6 +137,7 @@ class MegatronJob(Job):
         self._calibration = GuestCalibration(self)
         self._memory = MemoryReadings(self)
         self._pauses = Pauses(self)
+        self._hung = HungRanks(self)
         self._in_place = InPlace(self, self._pauses, self._why_new_processes)
         self._warm_ups = WarmUps(self, self._in_place)
         self._kept: RanksKept | None = None
@@ -357,32 +356,19 @@ class MegatronJob(Job):
         return self._repeats.fence_confirmed_suspects()
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
-        """Start a recovery from a deadlock, and report the ranks that caused it as hung.
-
-        The controller orders these ranks killed. Otherwise they would be stopped like healthy
-        ranks, no failure would be counted, and a GPU that hangs repeatedly would never be
-        quarantined.
-        """
+        """Start a recovery from a deadlock, and report the ranks that caused it as hung."""
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
         if self.generation == generation or self._falls_back:
             return result
-        named = [rank.device for rank in hang.named] if hang and hang.cause is Cause.STUCK else []
-        if self.ran == generation and self.stalls.is_in_step:
-            error = str(hang or "all ranks wait for each other")
-            self.attempts.record_error(ErrorKind.HANG, error, now, devices=named)
-        workers = self.members.workers()
-        stuck = (workers[device] for device in named if device in workers)
-        fences = [
-            Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in stuck
-        ]
-        return [*fences, *result]
+        return [*self._hung.after_deadlock(hang, now), *result]
 
     def recover_blindly(self, cause: str, now: float, *, abort_all: bool = False) -> list[Effect]:
         """Start a recovery from an unexplained failure, which ends any attempt in place."""
         if self._in_place.is_attempt:
             self._in_place.record_trouble(cause)
-        return super().recover_blindly(cause, now, abort_all=abort_all)
+        # A link that broke one communicator may have broken idle ones too.
+        return super().recover_blindly(cause, now, abort_all=True)
 
     # The ranks' processes.
 
@@ -472,6 +458,8 @@ class MegatronJob(Job):
 
     def plan_now(self, now: float) -> list[Effect]:
         """Assign ranks to the ready workers in a new plan. If that is impossible, wait or halt."""
+        if hung := self._hung.after_aborts(now):
+            return hung
         result = self.updates.record_commit(self.committed)
         if ends := self._end.if_script_ended():
             return result + ends
