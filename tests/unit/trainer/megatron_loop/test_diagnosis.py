@@ -1,0 +1,106 @@
+"""What the ranks conclude from a spike, and what the user's policy makes of it."""
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from everstep.elastic.config.numerics import RerunConfig
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.plan import PendingRerun
+from everstep.ntp.layout.ranges import Range
+from everstep.trainer.config.file import load, load_settings
+from everstep.trainer.megatron_loop.diagnosis import (
+    Policy,
+    ReplicaResult,
+    Verdict,
+    verdict_on_repeat,
+)
+from everstep.trainer.megatron_loop.loss_history import read_points
+from everstep.trainer.numerics.loss_curve import Point, Reading
+from everstep.trainer.numerics.spike import Bounds
+
+SPIKE = Reading(Point(50, 9.0, 1.0), AnomalyKind.SPIKE, Bounds(4.0, 2.0), 1, 50)
+
+
+def policy(choice, skips=0, **more):
+    skipped = [Range(50 - skips, 50)] if skips else []
+    return Policy(RerunConfig(on_correct_result=choice, **more), 3, skipped)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "can_repeat", "expected"),
+    [
+        (policy(None), True, [None, None, None]),
+        (policy("continue"), True, ["redo", None, None]),
+        (policy("rollback"), True, ["redo", None, "rollback"]),
+        (policy("rollback"), False, [None, None, "rollback"]),
+        (policy("rollback", skips=30), True, [None, None, "rollback"]),
+        (policy("skip_batch", skips=15), True, ["skip", None, None]),
+        (policy("skip_batch", skips=16), True, [None, None, None]),
+    ],
+)
+def test_only_the_first_step_of_a_lasting_spike_is_repeated(chosen, can_repeat, expected):
+    readings = (SPIKE._replace(in_a_row=count) for count in (1, 2, 3))
+    found = (chosen.at_first_sight(reading, can_repeat=can_repeat) for reading in readings)
+    assert [each and each.remedy for each in found] == expected
+
+
+@pytest.mark.parametrize(
+    ("chosen", "expected"),
+    [
+        (policy(None), "halt"),
+        (policy("continue"), "skip"),
+        (policy("continue", skips=16), "halt"),
+        (policy("rollback"), "rollback"),
+        (policy("rollback", on_undecided="exit"), "halt"),
+    ],
+)
+def test_a_nan_is_never_applied(chosen, expected):
+    found = Verdict(Diagnosis.UNDECIDED, Remedy.HALT, (), "")
+    assert chosen.applied_to(found, 50, may_apply=False).remedy == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "second", "expected"),
+    [
+        ("spike", (3, 1), (15, 1), ("undecided", "redo", ("b",))),
+        ("spike", (8, 1), (10, 1), ("correct", "halt", ())),
+        ("grad_norm", (3, 9), (4, 1), ("undecided", "redo", ("a",))),
+        ("grad_norm", (3, 9), (3, 8), ("correct", "halt", ())),
+        ("grad_norm", (3, 0), (3, 0), ("undecided", "halt", ())),
+        ("nan", (3, math.nan), (3, 1), ("undecided", "redo", ("a",))),
+    ],
+)
+def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, second, expected):
+    replicas = [ReplicaResult(("a",), *first), ReplicaResult(("b",), *second)]
+    reading = SPIKE._replace(kind=AnomalyKind(kind))
+    rerun = PendingRerun(50, reading.kind, (), has_moved=False)
+    assert verdict_on_repeat(reading, rerun, replicas, knows_history=True)[:3] == expected
+
+
+@pytest.mark.parametrize(("is_borderline", "expected"), [(False, "fence"), (True, "continue")])
+def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(is_borderline, expected):
+    reading = SPIKE._replace(kind=None, is_borderline=is_borderline)
+    rerun = PendingRerun(50, AnomalyKind.SPIKE, ("a",), has_moved=True)
+    assert verdict_on_repeat(reading, rerun, [], knows_history=True).remedy == expected
+
+
+@pytest.mark.parametrize(
+    "steps", [range(5), range(1, 9), range(40, 60), range(98, 200), range(150, 160)]
+)
+def test_earlier_losses_are_found_in_a_damaged_steps_file(tmp_path, steps):
+    path = tmp_path / "steps.jsonl"
+    assert read_points(path, steps) == []
+    lines = [json.dumps({"step": step, "loss": 3.0, "grad_norm": 1.0}) for step in range(100)]
+    lines[50] = "damaged"
+    path.write_text("\n".join([*lines, '{"step": 1']))
+    assert [it.step for it in read_points(path, steps)] == [n for n in steps if 50 != n < 100]
+
+
+@pytest.mark.parametrize("overrides", [[], ["rerun.on_correct_result=continue"]])
+def test_a_stored_job_has_a_policy_only_if_the_user_set_one(overrides):
+    released = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run/config.yaml"
+    stored_again = load(released, overrides).model_dump(mode="json")
+    assert load_settings(stored_again, "config.yaml").rerun.has_policy == bool(overrides)
