@@ -113,7 +113,10 @@ class Attempts:
         if not self.has_aborted:
             return False
         if isinstance(report, Anomaly):
-            return report.kind is AnomalyKind.WEIGHTS
+            # No vote of the full replicas precedes these two.
+            plan = self._plans.get(report.generation)
+            is_guests = plan is not None and report.member in plan.guest_members
+            return is_guests or report.kind is AnomalyKind.WEIGHTS
         return isinstance(
             report, CheckpointRefused | GuestsRefused | ScriptRaised | SnapshotInterval
         )

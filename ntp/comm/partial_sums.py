@@ -3,7 +3,7 @@
 The ranks of a replica depend on each other, so one rank's wrong result reaches all of them with the
 next collective. But each rank's *input* to that collective is its own. The faulty rank is therefore
 the first one whose contribution is not finite, or differs from another run on the same samples.
-`trainer.own_loop.rerun.culprit` searches for that rank. Each contribution is recorded as its sum,
+`trainer.numerics.culprit` searches for that rank. Each contribution is recorded as its sum,
 which reveals any NaN or infinity and nearly any other difference.
 
 Few steps are ever rerun, so the first run of a step sums only a sample of each large contribution.

@@ -74,6 +74,13 @@ class Assignment:
         replicas = self.guest.replicas if self.guest else self.plan.full_tp_replicas
         return [member for replica in replicas for _, member in self.plan.rows[replica]]
 
+    @cached_property
+    def replica_groups(self) -> list[tuple[int, ...]]:
+        """The groups of replicas that share experts or sequences, with the guests last."""
+        full, size = self.plan.full_tp_replicas, self.config.megatron.replicas_together
+        groups = [full[first : first + size] for first in range(0, len(full), size)]
+        return groups + [guest.replicas for guest in self.plan.guests]
+
     @property
     def node(self) -> int:
         """The number of this rank's node."""

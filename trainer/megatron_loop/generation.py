@@ -35,6 +35,7 @@ from everstep.trainer.megatron_loop.global_batch import divide_global_batch
 from everstep.trainer.megatron_loop.guest import GuestRank
 from everstep.trainer.megatron_loop.guest_exchange import GuestCheck, GuestExchange
 from everstep.trainer.megatron_loop.guest_rendezvous import GuestRendezvous
+from everstep.trainer.megatron_loop.guest_reruns import GuestReruns
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.soundness import Soundness
 from everstep.trainer.megatron_loop.steps import Steps
@@ -179,8 +180,12 @@ class _InGuest(Generation):
         assignment, store = self._assignment, self._world.store_for_guests()
         rendezvous, replicas = self._meet_guests(store), divide_global_batch(assignment)
         soundness = Soundness(assignment, store, self._interruption)
+        rank, size = assignment.plan.rank_in_world(assignment.place), len(assignment.world)
+        votes = Votes(self._world.store, rank, size, soundness.of_launched_work)
+        self._resources.callback(votes.close)
+        reruns = GuestReruns(assignment, self._link, self._watch, votes)
         self._guest = GuestRank(
-            assignment, self._link, self._watch, rendezvous, replicas, soundness
+            assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns
         )
 
     @contextmanager

@@ -37,6 +37,7 @@ from everstep.trainer.megatron_loop.guest_rendezvous import (
     WEIGHTS,
     GuestRendezvous,
 )
+from everstep.trainer.megatron_loop.guest_reruns import GuestReruns
 from everstep.trainer.megatron_loop.soundness import Soundness
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.process.gpu_metrics import peak_memory
@@ -57,10 +58,12 @@ class GuestRank:
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
         soundness: Soundness,
+        reruns: GuestReruns,
     ) -> None:
         assert assignment.guest is not None
         self._assignment, self._link, self._watch = assignment, link, watch
         self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
+        self._reruns = reruns
         self._number = assignment.plan.guests.index(assignment.guest)
         width = len(assignment.guest.replicas)
         self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
@@ -131,7 +134,8 @@ class GuestRank:
         full_count = self._loop.advance_to(progress, self._number)
         sums.clear()
         loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
-        reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
+        with self._reruns.checking(began, has_computed=self.has_computed):
+            reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
         self._padded.check_gradients()
         if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
             raise GuestUnfit(why)

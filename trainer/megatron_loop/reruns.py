@@ -7,6 +7,7 @@ it has others, and resumes from the snapshot before the step. The ranks then lea
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -20,6 +21,7 @@ from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.culprits import Culprits
 from everstep.trainer.megatron_loop.diagnosis import (
     NOT_FINITE,
     Policy,
@@ -52,6 +54,7 @@ class Reruns:
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         repeated = plan.pending_rerun.step if plan.pending_rerun else None
+        self._culprits = Culprits(assignment, watch, steps.votes)
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
@@ -65,6 +68,17 @@ class Reruns:
     def _pending_at(self, step: int) -> PendingRerun | None:
         pending_rerun = self._assignment.plan.pending_rerun
         return pending_rerun if pending_rerun and pending_rerun.step == step else None
+
+    def _narrowed(self, found: Verdict, kind: AnomalyKind) -> Verdict:
+        """Reduce a verdict's suspects to one GPU, if possible. All ranks must call this."""
+        if found.remedy is Remedy.FENCE:
+            suspects, evidence = self._culprits.confirm(found.suspects)
+        elif found.diagnosis is Diagnosis.UNDECIDED and found.suspects:
+            suspects, evidence = self._culprits.narrow(kind, found.suspects)
+        else:
+            return found
+        reason = "; ".join(filter(None, (found.reason, evidence)))
+        return found._replace(suspects=suspects, reason=reason)
 
     # The loss curve.
 
@@ -81,15 +95,16 @@ class Reruns:
         """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
         if not self.has_policy or (pending_rerun := self._pending_at(step)) is None:
             return
-        replicas = self._replica_results()
         reading = self._steps.newest_reading()
         assert reading is not None
+        replicas = self._with_guest(self._replica_results(), reading)
         if found := verdict_on_repeat(reading, pending_rerun, replicas, self._has_snapshot):
             may_apply = reading.kind not in NOT_FINITE
             found = self._policy.applied_to(
                 found, step, may_apply=may_apply, in_a_row=reading.in_a_row
             )
-            self.carry_out(found, reading._replace(kind=reading.kind or pending_rerun.kind))
+            kind = reading.kind or pending_rerun.kind
+            self.carry_out(self._narrowed(found, kind), reading._replace(kind=kind))
 
     def carry_out(self, found: Verdict, reading: Reading) -> None:
         """Report a verdict. If it stops the ranks, all must call this, and it never returns."""
@@ -104,16 +119,22 @@ class Reruns:
 
     def _replica_results(self) -> list[ReplicaResult]:
         assignment, plan = self._assignment, self._assignment.plan
-        if plan.guests:
-            # Their results are mixed into those of the full replicas.
-            return []
-        replicas, size = list(plan.full_tp_replicas), assignment.config.megatron.replicas_together
-        groups = [replicas[first : first + size] for first in range(0, len(replicas), size)]
-        own = replicas.index(assignment.place.replica) // size
+        groups = [it for it in assignment.replica_groups if not plan.guest_of(it[0])]
+        own = next(number for number, it in enumerate(groups) if assignment.place.replica in it)
         return [
             ReplicaResult(tuple(it.member for replica in group for it in plan.rows[replica]), *sums)
             for group, sums in zip(groups, self._local.of_groups(own, len(groups)), strict=True)
         ]
+
+    def _with_guest(self, full: list[ReplicaResult], reading: Reading) -> list[ReplicaResult]:
+        """Add a guest with the result of the whole step, which stands out only if it caused it."""
+        plan, point = self._assignment.plan, reading.point
+        if not plan.guests or not all(math.isfinite(it.loss + it.grad_norm) for it in full):
+            return full
+        if len(plan.guests) > 1 or not all(it.loss and it.grad_norm for it in full):
+            return []
+        members = tuple(member for _, member in plan.placement if member in plan.guest_members)
+        return [*full, ReplicaResult(members, point.loss, point.grad_norm)]
 
     def step_committed(self, done: StepDone, reading: Reading) -> None:
         """Report a spike that begins with this step, in case no diagnosis has."""
@@ -141,8 +162,9 @@ class Reruns:
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
         found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
+        if found is not None:
+            found = self._narrowed(self._policy.applied_to(found, step, may_apply=False), kind)
         if found is not None and self._assignment.reports_for_all:
-            found = self._policy.applied_to(found, step, may_apply=False)
             if ranks:
                 found = found.after(
                     f"Megatron rejected a result of iteration {step + 1} on {_listed(ranks)}"

@@ -195,10 +195,16 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
 
     job = run(tmp_path, LONG, faults=[wrong(4), in_guest(8), in_guest(12, persistent=True)])
 
-    assert [each[:3] for each in anomalies(job)] == [(4, "transient", "redo")]
+    assert anomalies(job) == [
+        (4, "transient", "redo", None),
+        (8, "undecided", "redo", None),
+        (12, "undecided", "redo", None),
+        (12, "undecided", "redo", GUESTS_GPU),
+        (12, "persistent", "fence", GUESTS_GPU),
+    ]
     assert "guest" not in job.entries("anomaly")[0]["reason"]
-    (refusal,) = job.entries("guests_refused")
-    assert degrees(job) == [[2, 2], *[[2, 1]] * 4, [2]], refusal
+    assert devices_blamed(job) == [LOST, GUESTS_GPU] and not job.entries("guests_refused")
+    assert degrees(job) == [[2, 2], *[[2, 1]] * 4, [2]]
     check(job, LONG)
 
 
@@ -211,7 +217,7 @@ def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
     found = [each[:3] for each in anomalies(job)]
     assert found == [(4, "undecided", "redo"), (4, "persistent", "fence")]
     assert degrees(job)[:3] == [[2, 2, 2], [2, 2, 1], [2]]
-    assert sorted(devices_blamed(job)) == ["node0/0", "node0/1", "node0/4"]
+    assert sorted(devices_blamed(job)) == ["node0/0", "node0/4"]
     check(job, flags, ranks=6)
 
 

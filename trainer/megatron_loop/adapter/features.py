@@ -25,6 +25,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
+from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
 from everstep.trainer.megatron_loop.adapter.steps import order
@@ -60,6 +61,7 @@ def in_order() -> tuple[Feature, ...]:
         SNAPSHOTS,
         FSDP_SNAPSHOTS,
         RERUNS,
+        CHECKSUMS,
         # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
         steps.FAULT_INJECTION,
         steps.HANG_DETECTION,

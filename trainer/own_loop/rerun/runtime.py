@@ -22,12 +22,10 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.comm.partial_sums import PartialSums, Trace
 from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.own_loop.rerun.culprit import FirstWrong, find_culprit
+from everstep.trainer.numerics.culprit import CLEARLY, FirstWrong, find_culprit
 from everstep.trainer.own_loop.rerun.machine import Finding, Next, RerunMachine, RerunState, Ruling
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult
 
-CLEARLY = 4
-"""Two checksums must differ by more than this multiple of the tolerance to clearly blame a GPU."""
 MOST_TOLERANCE = 0.01
 """The largest default of `rerun.tolerance`. It suffices for 16-bit floats, because the loss and the
 gradient norm average their rounding errors."""

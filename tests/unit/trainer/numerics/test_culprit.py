@@ -7,7 +7,7 @@ import random
 import pytest
 
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.own_loop.rerun.culprit import FirstWrong, find_culprit
+from everstep.trainer.numerics.culprit import FirstWrong, find_culprit
 
 CLEAN = FirstWrong(None)
 
