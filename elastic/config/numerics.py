@@ -61,8 +61,8 @@ class RerunConfig(Settings):
     """Minimum number of steps to roll back with `rerun.on_correct_result: rollback`."""
     max_rollbacks: int = Field(default=3, ge=1, le=1_000_000)
     """Number of rollbacks allowed within rerun.rollback_window_steps. One more ends the job with
-    exit code 3. Rollbacks for sdc.on_tie count too. A newly elected controller counts rollbacks and
-    transient errors from zero."""
+    exit code 3. Rollbacks for sdc.on_tie count too. A newly elected controller counts transient
+    errors from zero, and on everstep's loop also rollbacks."""
     rollback_window_steps: int = Field(default=1000, ge=1, le=10**9)
     """Number of steps for which a rollback counts toward rerun.max_rollbacks."""
 
@@ -78,7 +78,8 @@ class SpikeConfig(Settings):
     rule: Literal["robust", "megatron"] = "robust"
     """Rule that detects a spike in the loss or the gradient norm. With `megatron`, a spike exceeds
     spike.threshold times the largest of the first 100 values, as in megatron-core's
-    `is_unexpectedly_large`.
+    `is_unexpectedly_large`. After a recovery on Megatron's loop, these are the first 100 values of
+    the recent history.
 
     With `robust`, the loss and the logarithm of the gradient norm are compared with their recent
     medians. A spike lies spike.threshold median absolute deviations above the median, and three

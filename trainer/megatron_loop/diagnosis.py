@@ -110,6 +110,9 @@ def verdict_on_repeat(
 ) -> Verdict | None:
     """Like `verdict`, for a repeated step that has passed Megatron's fatal checks."""
     if reading.kind is None:
+        if not math.isfinite(reading.point.grad_norm):
+            reason = "Megatron skipped the rerun's update, so there is nothing to compare"
+            return Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), reason)
         was_spike = pending_rerun.kind not in NOT_FINITE
         if was_spike and reading.is_borderline:
             reason = "the rerun was nearly a spike too, so rounding may explain the difference"

@@ -80,9 +80,15 @@ def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, 
     assert verdict_on_repeat(reading, rerun, replicas, knows_history=True)[:3] == expected
 
 
-@pytest.mark.parametrize(("is_borderline", "expected"), [(False, "fence"), (True, "continue")])
-def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(is_borderline, expected):
-    reading = SPIKE._replace(kind=None, is_borderline=is_borderline)
+@pytest.mark.parametrize(
+    ("reading", "expected"),
+    [
+        (Reading(Point(50, 3.0, 1.0)), "fence"),
+        (Reading(Point(50, 3.9, 1.0), is_borderline=True), "continue"),
+        (Reading(Point(50, 9.0, math.nan)), "continue"),
+    ],
+)
+def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, expected):
     rerun = PendingRerun(50, AnomalyKind.SPIKE, ("a",), has_moved=True)
     assert verdict_on_repeat(reading, rerun, [], knows_history=True).remedy == expected
 
