@@ -269,7 +269,7 @@ class Job(ABC):
 
     def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
         """Accept or refuse a request from `everstep rollback`."""
-        reason = "only a job on Megatron's loop rolls back on request"
+        reason = "a rollback on request needs Megatron's loop with everstep's hooks"
         return [RollbackRefusedEntry(request=request.id, reason=reason)]
 
     def after_reports(self) -> list[Effect]:

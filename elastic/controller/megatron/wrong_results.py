@@ -50,15 +50,11 @@ class WrongResults:
         A job that reruns every spike cannot afford a restart for each. But a NaN may linger in a
         process.
         """
-        is_needed = self.awaits_rerun and not self._reruns_spike
-        return "a step with a suspect result is rerun" if is_needed else ""
-
-    @property
-    def _reruns_spike(self) -> bool:
-        """Whether a spike is rerun because the user has set a policy for spikes."""
-        rerun = self._job.pending_reruns.open or self._rerun
-        is_spike = rerun is not None and rerun.kind in (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
-        return is_spike and self._job.anomalies.settings.has_policy
+        if (rerun := self._job.pending_reruns.open or self._rerun) is None:
+            return ""
+        is_spike = rerun.kind in (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+        may_stay = is_spike and self._job.anomalies.settings.has_policy
+        return "" if may_stay else "a step with a suspect result is rerun"
 
     def remedy(self, anomaly: Anomaly, cause: str, *, is_attempt: bool) -> list[Effect]:
         """Have the next plan rerun the step, skip it or roll back, or else begin to end the job.
@@ -118,7 +114,7 @@ class WrongResults:
             situation,
             leaving=situation.leaving | under_test,
             degraded=situation.degraded - under_test,
-            guests_paused=RERUN_PENDING if is_pending or self._reruns_spike else "",
+            guests_paused=RERUN_PENDING if is_pending else "",
         )
 
     def carry_over(self, plan: Plan) -> None:

@@ -5,8 +5,10 @@ from unittest.mock import Mock
 import pytest
 
 from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Adopt,
+    Anomaly,
     FaultFired,
     InPlaceFailed,
     Left,
@@ -171,3 +173,20 @@ def test_a_failure_shortens_the_time_that_a_command_has_after_sigterm():
     assert kinds(worker.handle(stop(2, urgent=False, in_place=False), 0)) == [StopRank]
     assert kinds(worker.handle(stop(3, in_place=False), 10)) == [StopRank]
     assert [worker.handle(Tick(), now) for now in (39, 40)] == [[], [KillRank()]]
+
+
+@pytest.mark.parametrize(
+    ("kind", "rerun", "skipped", "spike_since", "passed_on"),
+    [
+        (AnomalyKind.SPIKE, None, (), 5, InPlaceFailed),
+        (AnomalyKind.SPIKE, Mock(step=5), (), 5, Anomaly),
+        (AnomalyKind.NAN, None, (4,), 5, Anomaly),
+        (AnomalyKind.SPIKE, None, (), 3, Anomaly),
+        (AnomalyKind.WEIGHTS, Mock(step=5), (4,), 3, InPlaceFailed),
+    ],
+)
+def test_only_an_unexpected_anomaly_fails_an_attempt(kind, rerun, skipped, spike_since, passed_on):
+    order = plan(2)
+    order.plan.configure_mock(pending_rerun=rerun, skips=skipped.__contains__)
+    found = kind, Diagnosis.CORRECT, Remedy.ROLLBACK, (), "it rose", 0, 0, spike_since
+    assert kinds(started(order).handle(Anomaly(2, ME, 5, 0, *found), 1))[0] is passed_on
