@@ -419,6 +419,9 @@ FAILURES = Board(
                 "Numerical faults",
                 "Steps in the last hour. Unequal replicas mean that a GPU computes wrong results.",
                 {
+                    "loss spikes": _last_hour("everstep:loss_spikes_total", "job"),
+                    "rollbacks": _last_hour("everstep:rollbacks_total", "job"),
+                    "batches skipped": _last_hour("everstep:batches_skipped_total", "job"),
                     "updates skipped": _last_hour("everstep:updates_skipped_total", "job"),
                     "replicas unequal": _last_hour("everstep:replicas_unequal_total", "job"),
                 },

@@ -28,14 +28,17 @@ BAD_ENDS = "halted|failed|resume_to_disambiguate|failed_on_result_validation"
 ENDS = f"completed|saved|interrupted|{BAD_ENDS}"
 RECOVERING = "quiescing|rebuilding|resharding|resuming"
 COUNTERS = {
+    "batches_skipped_total": "",
     "failures_total": "kind, severity",
     "journal_write_errors_total": "",
     "leader_changes_total": "",
+    "loss_spikes_total": "",
     "plans_total": "action",
     "recovery_phase_seconds_sum": "phase",
     "recovery_seconds_count": "kind",
     "recovery_seconds_sum": "kind",
     "replicas_unequal_total": "",
+    "rollbacks_total": "",
     "samples_redone_total": "",
     "state_seconds_total": "state",
     "steps_lost_total": "reason",
@@ -64,6 +67,8 @@ class Thresholds:
     """Maximum age of the newest checkpoint on shared storage."""
     snapshot_interval: float = 1.5
     """Maximum number of steps between two snapshots, on Megatron's loop."""
+    spike_steps: int = 50
+    """Maximum number of steps that a loss spike lasts, on Megatron's loop."""
     store: float = 1.0
     """Maximum round-trip time of the store."""
 
@@ -179,6 +184,14 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         'The job repeated {{ $value | printf "%.0f" }} steps, because their state was lost.',
     )
     yield Alert(
+        "EverstepLossStaysHigh",
+        f"{of_job('everstep_loss_spike_steps')} > {limits.spike_steps}\n  unless {over}",
+        "0m",
+        "critical",
+        "{{ $labels.job }} has not recovered from a loss spike",
+        "The spike began {{ $value }} steps ago, and training continues.",
+    )
+    yield Alert(
         "EverstepGoodputLow",
         f"everstep:goodput:ratio_rate1h < {limits.goodput:g}\n"
         f"  and everstep:goodput:ratio_rate5m < {limits.goodput:g}\n"
@@ -257,6 +270,22 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "warning",
         "{{ $labels.job }} skips updates",
         'Loss or gradients were not finite in {{ $value | printf "%.0f" }} steps in the last hour.',
+    )
+    yield Alert(
+        "EverstepLossSpike",
+        f"{counted('everstep:loss_spikes_total', '15m')} > 0",
+        "0m",
+        "warning",
+        "{{ $labels.job }} had a loss spike",
+        "The loss or the gradient norm jumped. Run `everstep status` to see the step.",
+    )
+    yield Alert(
+        "EverstepBatchesSkipped",
+        f"{counted('everstep:batches_skipped_total', '1h')} > 0",
+        "0m",
+        "warning",
+        "{{ $labels.job }} has skipped training data",
+        'The job skipped about {{ $value | printf "%.0f" }} batches in the last hour.',
     )
     yield Alert(
         "EverstepStoreSlow",

@@ -197,6 +197,36 @@ tests:
         eval_time: 10m
         exp_samples: [{labels: '{alertname="EverstepNotFinite", job="fires"}', value: 1}]
 
+  - name: EverstepLossSpike
+    interval: 1m
+    input_series:
+      - {series: 'everstep_loss_spikes_total{job="fires"}', values: '0x5 1x10'}
+      - {series: 'everstep_loss_spikes_total{job="nearly"}', values: '1x20'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepLossSpike"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="EverstepLossSpike", job="fires"}', value: 1}]
+
+  - name: EverstepBatchesSkipped
+    interval: 1m
+    input_series:
+      - {series: 'everstep_batches_skipped_total{job="fires"}', values: '0x5 1x10'}
+      - {series: 'everstep_batches_skipped_total{job="nearly"}', values: '1x20'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepBatchesSkipped"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="EverstepBatchesSkipped", job="fires"}', value: 1}]
+
+  - name: EverstepLossStaysHigh
+    interval: 1m
+    input_series:
+      - {series: 'everstep_loss_spike_steps{job="fires"}', values: '0+6x20'}
+      - {series: 'everstep_loss_spike_steps{job="nearly"}', values: '0+5x10 0x10'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepLossStaysHigh"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="EverstepLossStaysHigh", job="fires"}', value: 1}]
+
   - name: EverstepStoreSlow
     interval: 1m
     input_series:

@@ -85,6 +85,7 @@ from everstep.elastic.protocol.messages import (
     Stop,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.run_files.hardware_faults import LEASE_ENDED
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.output import log_error
 from everstep.elastic.store.job_clock import JobClock
@@ -357,7 +358,7 @@ class Term:
             if change.value is not None:
                 event = decode(self._job, change.key, change.value)
             elif (node := node_of_agent(self._job, change.key)) is not None:
-                event = NodeLost(node, "its agent's lease ended")
+                event = NodeLost(node, LEASE_ENDED)
                 if is_new:
                     self._release_connection(node)
             if isinstance(event, AgentRecord) and is_new:

@@ -53,6 +53,7 @@ from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
     ReplicasDifferEntry,
     RollbackEntry,
+    StepsCorruptEntry,
 )
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.job_stats import MINUTE, PHASES, JobStats
@@ -127,6 +128,7 @@ class JobMetrics:
                 *self._progress(now),
                 *self._time(),
                 *self._trouble(),
+                *self._spikes(),
                 *self._devices(),
                 *self._snapshots(),
                 *self._guests(),
@@ -171,7 +173,7 @@ class JobMetrics:
                 counted["new ranks"] += entry.ranks - entry.kept_ranks - entry.warm_spares
                 counted["kept communicators"] += entry.kept_communicators
                 counted["new communicators"] += entry.communicators - entry.kept_communicators
-            case RollbackEntry():
+            case RollbackEntry() | StepsCorruptEntry():
                 self._rolls_back = True
             case CheckpointGivenUpEntry():
                 self._unsaved.add(entry.tier)
@@ -318,6 +320,18 @@ class JobMetrics:
         yield counters("steps_lost", text, ("reason",), lost.items())
         text = "Largest observed jump of a host's wall clock, in seconds."
         yield gauge("clock_skew_seconds", text, self._stats.clock_skew)
+
+    def _spikes(self) -> Iterator[Metric]:
+        spikes, line = self._stats.spikes, self._stats.line
+        text = "Number of steps in which a spike of the loss or the gradient norm was reported."
+        yield counter("loss_spikes", text, spikes.count)
+        text = "Steps for which the present spike has lasted on Megatron's loop, or 0 without one."
+        steps = 0 if line is None or spikes.since is None else line["step"] + 1 - spikes.since
+        yield gauge("loss_spike_steps", text, steps)
+        text = "Number of rollbacks after a spike or a NaN, or by `everstep rollback`."
+        yield counter("rollbacks", text, spikes.rollbacks)
+        text = "Number of global batches skipped by rollbacks, or by skip_batch on Megatron's loop."
+        yield counter("batches_skipped", text, spikes.skipped_count)
 
     def _names(self) -> Iterator[Metric]:
         """Yield the gauges whose labels name slow GPUs, the last hang and the last failure.

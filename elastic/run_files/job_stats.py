@@ -62,11 +62,13 @@ from everstep.elastic.protocol.journal.requests import (
 from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
     ScriptErrorEntry,
+    StepsCorruptEntry,
     UserCodeReturnedEntry,
     UserCodeSlowEntry,
 )
 from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
 from everstep.elastic.run_files.progress import RecentSteps
+from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry | HangEntry
@@ -137,6 +139,7 @@ class JobStats:
     """The time of the job's last start."""
     time_breakdown: TimeBreakdown = field(default_factory=TimeBreakdown)
     recent: RecentSteps = field(default_factory=RecentSteps)
+    spikes: SpikeHistory = field(default_factory=SpikeHistory)
     plan: PlanEntry | None = None
     """The latest plan."""
     line: StepLine | None = None
@@ -199,6 +202,7 @@ class JobStats:
     """The number of journal entries of each event type that this version does not know."""
     clock_skew: float = 0.0
     """The largest backward jump in journal times, or change of a wall clock, in seconds."""
+    _checkpoints: deque[CheckpointEntry] = field(default_factory=lambda: deque(maxlen=KEPT))
     _first_replicas: int | None = None
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
@@ -237,6 +241,7 @@ class JobStats:
         at = entry.at
         self.last_at = max(self.last_at, at)
         self.time_breakdown.add(entry)
+        self.spikes.add(entry)
         if self.loop == "everstep" or not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
@@ -266,6 +271,11 @@ class JobStats:
             case CheckpointEntry():
                 self.saved[entry.tier] = entry
                 self.failed_saves.pop(entry.tier, None)
+                self._checkpoints.append(entry)
+            case StepsCorruptEntry():
+                kept = [saved for saved in self._checkpoints if saved.step < entry.step]
+                self._checkpoints = deque(kept, maxlen=KEPT)
+                self.saved = {saved.tier: saved for saved in kept}
             case CheckpointGivenUpEntry():
                 self.failed_saves[entry.tier] = entry
             case WorkersReadyEntry():
@@ -406,6 +416,7 @@ class JobStats:
         self.last_at = max(self.last_at, at)
         self.time_breakdown.add_steps(lines)
         self.recent.add(lines)
+        self.spikes.add_step(self.line)
         if self._hour and at - self._hour[-1][0] < MINUTE:
             return
         self._hour.append((at, self.time_breakdown.seconds(at)))

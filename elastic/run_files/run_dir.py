@@ -26,7 +26,8 @@ STATS_CACHE = "figures.cache"
 CODE_FILE = "code.zip"
 """The file with the saved copy of the user's code. Processes that join the job later run this copy.
 """
-PARTS = (*RECORDS, STATS_CACHE, CODE_FILE, *INPUTS, "logs", "injected")
+BATCHES = "batches"
+PARTS = (*RECORDS, STATS_CACHE, CODE_FILE, *INPUTS, BATCHES, "logs", "injected")
 LOCK = "launcher.lock"
 
 

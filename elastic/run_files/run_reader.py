@@ -55,6 +55,7 @@ _Shown = msgspec.defstruct(
         ("gpus", Any, None),
         ("peak_flops", Any, None),
         ("peak_memory_bytes", Any, None),
+        ("spike_since", Any, None),
     ],
     namespace={
         "__getitem__": object.__getattribute__,

@@ -16,6 +16,7 @@ from everstep.elastic.protocol.journal.recovery import (
     PlannedGuest,
     RanksKeptEntry,
 )
+from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
@@ -113,6 +114,12 @@ class JobStatus(msgspec.Struct, frozen=True):
     last_recovery: RanksKeptEntry | None = None
     """The ranks and communicators that the latest recovery kept, as in the journal."""
     warm_spares: tuple[str, ...] = ()
+    last_spike: AnomalyEntry | None = None
+    spike_since: int | None = None
+    """The first step of a spike that still lasts."""
+    last_rollback: RollbackEntry | None = None
+    skipped_batches: tuple[tuple[int, int], ...] = ()
+    """The first and the last batch of each range that the job has skipped, counted from 0."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -190,6 +197,10 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         sees_steps=stats.sees_steps,
         last_recovery=stats.kept,
         warm_spares=tuple(stats.warm_spares),
+        last_spike=stats.spikes.latest,
+        spike_since=stats.spikes.since,
+        last_rollback=stats.spikes.latest_rollback,
+        skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
     )
 
 

@@ -34,7 +34,16 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.speed import speed_of
 
 DIGEST_MODULUS = 1 << 64
-OPTIONAL = ("samples", "first_sample", "stage", "flops", "gpus", "peak_flops", "peak_memory_bytes")
+OPTIONAL = (
+    "samples",
+    "first_sample",
+    "stage",
+    "flops",
+    "gpus",
+    "peak_flops",
+    "peak_memory_bytes",
+    "spike_since",
+)
 """The fields that a line of steps.jsonl has only if they are known."""
 
 
@@ -161,7 +170,10 @@ class StepAssembler:
         Returns the earlier steps whose lines were not ready yet, and the number of discarded steps.
         """
         self.discarded = (*self.discarded, (generation, step))
-        void = max(0, max(self._after, *self._reports, step - 1) + 1 - step)
+        undone = range(step, max([self._after, *self._reports]) + 1)
+        # An iteration that Megatron has skipped was never trained.
+        before = self._plans.get(max((n for n in self._plans if n < generation), default=0))
+        void = len(undone) - (sum(map(before.skips, undone)) if before and before.snapshots else 0)
         earlier = (
             self._assemble(step - 1) if any(pending < step for pending in self._reports) else []
         )

@@ -44,7 +44,11 @@ from everstep.elastic.protocol.journal.recovery import (
     TakenBackEntry,
 )
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
-from everstep.elastic.protocol.journal.training import UserCodeReturnedEntry, UserCodeSlowEntry
+from everstep.elastic.protocol.journal.training import (
+    RollbackEntry,
+    UserCodeReturnedEntry,
+    UserCodeSlowEntry,
+)
 from everstep.elastic.run_files.full_speed import FullSpeed, Strength
 
 StepLine = Mapping[str, Any]
@@ -200,6 +204,8 @@ class TimeBreakdown:
     _is_over: bool = False
     _sees_steps: bool = True
     _is_in_user_code: bool = False
+    # The generation that a rollback or a skip has ended, until a later one commits a step.
+    _abandoned: int = 0
     _failures: list[FailureEntry] = field(default_factory=list)
     # The seconds for which a save blocked each step.
     _stalls: dict[int, float] = field(default_factory=dict)
@@ -277,6 +283,8 @@ class TimeBreakdown:
                 self._stall(entry.step + 1, entry.stall_seconds or 0.0)
             case UpdateAppliedEntry():
                 self._version += 1
+            case RollbackEntry():
+                self._abandoned = entry.generation
             case TakenBackEntry():
                 self._discard_steps(entry.step)
             case SnapshotIntervalEntry():
@@ -327,7 +335,7 @@ class TimeBreakdown:
             self._settled_to = min(self._launched_at, plan.at)
         samples = plan.kept_samples + plan.redone_samples
         dropped = plan.redone_samples / samples if plan.redone and samples else 0.0
-        if plan.action == "RESTORE":
+        if plan.action == "RESTORE" or self._abandoned:
             # A restore also discards the work of earlier steps, whose lines are gone.
             dropped = 1.0
         self._marks.append(_Mark(plan.at, State.REBUILD, dropped))
@@ -338,6 +346,8 @@ class TimeBreakdown:
             last if last is not None else len(self._worth[WORK]) - 1
         ):
             return
+        if line["generation"] > self._abandoned:
+            self._abandoned = 0
         self._settle_next(self._commit_of(line))
 
     def _commit_of(self, line: StepLine) -> _Commit:

@@ -31,6 +31,15 @@ class Point(NamedTuple):
     value: float
 
 
+class Band(NamedTuple):
+    """A shaded range of steps. `kind` is its CSS class."""
+
+    first: int
+    last: int
+    kind: str
+    title: str
+
+
 @dataclass(slots=True)
 class Series:
     """A compact list of one value per step, for millions of steps. A missing value is NaN."""
@@ -77,12 +86,14 @@ class Series:
         return [Point(self.steps[index], self.values[index]) for index in sorted(chosen)]
 
 
-def loss_chart(losses: Series, failures: Sequence[int], other: Series | None = None) -> str:
+def loss_chart(
+    losses: Series, failures: Sequence[int], other: Series | None = None, bands: Sequence[Band] = ()
+) -> str:
     """Return the chart of the loss by step.
 
     `failures` are the steps with a failure. `other` is a second run, which is drawn for comparison.
     """
-    return _step_chart("the loss by step", losses, failures, other)
+    return _step_chart("the loss by step", losses, failures, other, bands=bands[-MOST_POINTS:])
 
 
 def throughput_chart(rates: Series, failures: Sequence[int], other: Series | None = None) -> str:
@@ -97,6 +108,7 @@ def _step_chart(
     other: Series | None,
     *,
     from_zero: bool = False,
+    bands: Sequence[Band] = (),
 ) -> str:
     height, top, bottom = 300.0, 16.0, 36.0
     near = frozenset(step + near for step in failures[-MOST_POINTS:] for near in (-1, 0, 1))
@@ -111,6 +123,8 @@ def _step_chart(
     # A run may begin from a checkpoint of a late iteration.
     first = min(point.step for point in (*own[:1], *beneath[:1]))
     last = max(first + 1, *(point.step for point in (*own[-1:], *beneath[-1:])))
+    # The step that halted a job has no value.
+    last = max([last, *(band.last for band in bands)])
 
     def x(step: float) -> float:
         return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first) / (last - first)
@@ -134,6 +148,10 @@ def _step_chart(
         body.append(text(LEFT - 8, y(value) + 4, _short(value), "dim small end"))
     for step in _ticks(first, last):
         body.append(text(x(step), height - 14, f"{step:.12g}", "dim small middle"))
+    for band in bands:
+        width = max(3.0, x(band.last) - x(band.first))
+        area = f'x="{x(band.first):.1f}" y="{top}" width="{width:.1f}" height="{y(low) - top:.0f}"'
+        body.append(f'<rect class="{band.kind}" {area}><title>{band.title}</title></rect>')
     for step in sorted(set(failures[-MOST_POINTS:])):
         title = f"<title>a failure in step {step}</title>"
         down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'

@@ -109,6 +109,7 @@ from everstep.elastic.protocol.journal.training import (
 from everstep.elastic.protocol.recovery_checks import Outcome
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.progress import RecentSteps
+from everstep.elastic.run_files.spike_history import SPIKES
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.health.formatting import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
@@ -500,6 +501,8 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             when = "" if loop == RESTARTS else f" (step {entry.at_step})"
             subject = entry.device or "The program"
             return f"{subject} {verb}: {gist(entry.evidence)}{when}"
+        case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES and loop == "megatron":
+            return f"WARNING: A spike began in iteration {entry.step + 1}: {entry.reason}"
         case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
             # Other anomalies are shown as the reason for a failure or for the job's end.
             is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)

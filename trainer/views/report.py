@@ -16,6 +16,7 @@ from typing import Any
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordinates, forecast
+from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import HangEntry
@@ -24,7 +25,7 @@ from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
     RanksKeptEntry,
 )
-from everstep.elastic.protocol.journal.training import ScriptErrorEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry, ScriptErrorEntry
 from everstep.elastic.run_files.job_stats import JobStats, Told
 from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
 from everstep.elastic.run_files.speed import speed_of, training_seconds
@@ -35,7 +36,7 @@ from everstep.health.formatting import counted, duration
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-from everstep.trainer.views.charts import Series, loss_chart, slot_chart, throughput_chart
+from everstep.trainer.views.charts import Band, Series, loss_chart, slot_chart, throughput_chart
 from everstep.trainer.views.plan_svg import draw
 from everstep.trainer.views.progress_text import (
     delays_of,
@@ -48,12 +49,14 @@ from everstep.trainer.views.progress_text import (
     with_period,
 )
 from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
+from everstep.trainer.views.spikes_text import batch_names, rollback_of, step_name
 from everstep.trainer.views.status import open_run, status_now
 
 NO_WORK = (
     '<p class="dim">The table shows the time without training, by recovery phase. The time to '
     "recover also includes the first step after the recovery.</p>"
 )
+BANDS = '<p class="dim">Amber bands mark spikes and NaNs, and gray ones skipped iterations.</p>'
 MOST_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
 MOST_DRAWINGS = 20
@@ -94,6 +97,7 @@ svg polyline { fill: none; stroke-width: 1.6; } svg .own { stroke: var(--blue); 
 svg .other { stroke: var(--dim); opacity: 0.6; stroke-width: 3.5; } svg .wrong { fill: var(--bad); }
 svg .active { fill: var(--good); } svg .steady { fill: var(--good); opacity: 0.45; }
 svg .empty { fill: var(--bad); }
+svg .spike { fill: var(--fair); opacity: 0.45; } svg .skipped { fill: var(--dim); opacity: 0.2; }
 """
 STATES = {
     State.PRODUCTIVE: "committed steps at full speed (goodput)",
@@ -147,12 +151,18 @@ class _Run:
     told: list[JournalEntry] = field(default_factory=list)
     """All journal entries of the types in `KEPT`."""
     script_errors: list[ScriptErrorEntry] = field(default_factory=list)
+    anomalies: list[AnomalyEntry | RollbackEntry] = field(default_factory=list)
+    """The numerical faults, and the rollbacks and skips."""
+    spikes: dict[int, int] = field(default_factory=dict)
+    """The last step of each spike that was not rolled back, by its first step."""
     torn: tuple[str, ...] = ()
     """The files whose last line is incomplete."""
 
     def add_step(self, line: StepLine) -> None:
         """Add a line of steps.jsonl to the curves and totals."""
         self.losses.add(line["step"], line["loss"])
+        if line["spike_since"] is not None:
+            self.spikes[line["spike_since"]] = line["step"]
         if line["save_seconds"]:
             self.stalls.append(line["save_seconds"])
         if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
@@ -192,14 +202,16 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     is_megatrons = status.loop == "megatron"
     errors = [(entry.step, entry.member, entry.error) for entry in run.script_errors]
     drawings = "" if is_megatrons else _drawings(run_dir, plans)
-    losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None)
+    bands = _bands(run, status)
+    losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None, bands)
     rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
     spent = {State(state): seconds for state, seconds in status.time_breakdown.items()}
     cost = restart_cost(spent, stats.time_breakdown, run.told, run.stalls)
     parts = [
         _head(status, plans, failures),
         _notes(run),
-        _section("Loss", _wide(losses), compared),
+        _section("Loss", _wide(losses), compared + (BANDS if bands else "")),
+        _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies, status.loop)),
         _section("Throughput", _wide(rates), _mean_speed(run, bool(failures)) + compared),
         _section("Time breakdown", _time(status)),
         _section("Compared with checkpoint and restart", _restarting(cost) if cost else ""),
@@ -239,6 +251,10 @@ def _read(run_dir: Path) -> _Run:
                 run.stalls.append(batch.stall_seconds)
         elif isinstance(batch, ScriptErrorEntry):
             run.script_errors.append(batch)
+        elif isinstance(batch, RollbackEntry) or (
+            isinstance(batch, AnomalyEntry) and batch.kind != AnomalyKind.USER_CODE
+        ):
+            run.anomalies.append(batch)
     run.torn = reader.torn
     return run
 
@@ -294,6 +310,31 @@ def _section(title: str, content: str, note: str = "") -> str:
 def _wide(drawing: str) -> str:
     """Wrap a drawing or a table so that it scrolls in a narrow window."""
     return f'<div class="wide">{drawing}</div>' if drawing else ""
+
+
+def _bands(run: _Run, status: JobStatus) -> list[Band]:
+    """Return the marks on the loss curve. Only on Megatron's loop do skips leave a gap in it."""
+    loop = status.loop
+    skipped = status.skipped_batches if loop == "megatron" else ()
+    bands = [Band(*part, "skipped", f"skipped {batch_names([part], loop)}") for part in skipped]
+    kinds = {it.step: it.kind for it in run.anomalies if isinstance(it, AnomalyEntry)}
+    for step, kind in kinds.items():
+        title = escape(f"{kind} in {step_name(step, loop)}")
+        bands.append(Band(step, run.spikes.get(step, step), "spike", title))
+    return bands
+
+
+def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> str:
+    rows = []
+    for entry in entries:
+        if isinstance(entry, AnomalyEntry):
+            event, response = f"{entry.kind} ({entry.diagnosis})", entry.action
+        else:
+            event = "skip" if entry.only_skips else f"rollback {rollback_of(entry, loop)}"
+            skipped = batch_names(((it.start, it.stop - 1) for it in entry.skipped), loop)
+            response = f"skip {skipped or 'nothing'}"
+        rows.append((step_name(entry.step, loop), event, response, entry.reason))
+    return _table(("when", "event", "response", "details"), (), rows)
 
 
 def _time(status: JobStatus) -> str:
@@ -413,7 +454,7 @@ def _kept(entries: Sequence[JournalEntry]) -> str:
 def _recoveries(recoveries: Sequence[Recovery]) -> str:
     rows = [
         (
-            ", ".join(str(failure.device) for failure in recovery.failures) or "a GPU returned",
+            ", ".join(str(failure.device) for failure in recovery.failures) or "no failure",
             *(duration(recovery.seconds[state]) for state in RECOVERING),
             duration(recovery.total),
         )

@@ -36,6 +36,7 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
+from everstep.trainer.views.spikes_text import spike_rows
 
 if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
@@ -229,6 +230,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
     for straggler in few(status.stragglers):
         yield "straggler", straggler
+    yield from spike_rows(status)
     if status.hang is not None:
         yield "last hang", status.hang
     if status.script_error is not None:

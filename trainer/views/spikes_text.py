@@ -1,0 +1,40 @@
+"""The wording of loss spikes and rollbacks, with Megatron's iteration numbers on its loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.journal.training import RollbackEntry
+from everstep.elastic.run_files.status import JobStatus
+
+
+def step_name(step: int, loop: str) -> str:
+    """Name a step as the loop's own log does."""
+    return f"iteration {step + 1}" if loop == "megatron" else f"step {step}"
+
+
+def batch_names(ranges: Iterable[tuple[int, int]], loop: str) -> str:
+    """Name ranges of skipped batches, each given by its first and last index."""
+    noun, base = ("iterations", 1) if loop == "megatron" else ("batches", 0)
+    parts = [f"{first + base}" + f"-{last + base}" * (last > first) for first, last in ranges]
+    return f"{noun} {', '.join(few(parts))}" if parts else ""
+
+
+def rollback_of(entry: RollbackEntry, loop: str) -> str:
+    """Say how far a rollback went."""
+    kept = step_name(entry.resume_step - 1, loop) if entry.resume_step else "the start"
+    return f"from {step_name(entry.step, loop)} back to {kept}"
+
+
+def spike_rows(status: JobStatus) -> Iterator[tuple[str, str]]:
+    """Yield the rows of `everstep status` about spikes, rollbacks and skipped batches."""
+    loop = status.loop
+    if (spike := status.last_spike) is not None:
+        yield "last spike", f"in {step_name(spike.step, loop)}: {spike.reason}"
+    if status.spike_since is not None:
+        yield "spike lasts", f"since {step_name(status.spike_since, loop)}"
+    if status.last_rollback is not None:
+        yield "last rollback", rollback_of(status.last_rollback, loop)
+    if status.skipped_batches:
+        yield "skipped", batch_names(status.skipped_batches, loop)
