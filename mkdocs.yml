@@ -75,6 +75,7 @@ nav:
       - reduced-tp.md
       - parallelism.md
       - hardware.md
+      - bad-nodes.md
       - numerics.md
       - security.md
       - architecture.md

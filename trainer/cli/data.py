@@ -1,7 +1,8 @@
-"""``everstep data build``, ``checksum`` and ``inspect``, which create and check datasets."""
+"""``everstep data``, which creates and checks datasets, and finds the documents of a batch."""
 
 from __future__ import annotations
 
+import json
 import os
 from enum import StrEnum
 from itertools import groupby
@@ -12,7 +13,7 @@ import typer
 
 from everstep.elastic.config.paths import located
 from everstep.health.formatting import counted
-from everstep.trainer.cli.options import refuse
+from everstep.trainer.cli.options import AsJson, refuse, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -278,3 +279,51 @@ def inspect(
             typer.echo(f"marked for the loss: {record.marked_tokens:,} tokens")
     typer.echo(f"document {document}, {length:,} tokens: {' '.join(map(str, ids[:SHOWN_TOKENS]))}")
     typer.echo(text)
+
+
+@app.command()
+def batch(
+    run_dir: Annotated[Path, typer.Argument(metavar="RUN", help="The run directory.")],
+    iteration: Annotated[
+        int,
+        typer.Option(
+            min=1, help="Megatron's iteration, counted from 1. It is the journal's step plus 1."
+        ),
+    ],
+    documents: Annotated[
+        int, typer.Option(min=0, help="How many documents to list for each dataset.")
+    ] = 10,
+    tokenizer: Annotated[
+        str | None,
+        typer.Option(
+            help="Show excerpts, decoded with this tokenizer (see `everstep data build`)."
+        ),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Show the datasets and documents that an iteration on Megatron's loop reads.
+
+    The job may be running or stopped, and the iteration may have been skipped or rolled back. The
+    command needs the job's data and Megatron's cached indexes, but no GPU. `--json` has every
+    sample's documents, with offsets and lengths.
+    """
+    from rich.console import Console
+
+    from everstep.trainer.data.batch_log import find_batch
+    from everstep.trainer.data.builder.tokenizers import open_tokenizer
+    from everstep.trainer.data.errors import DataError
+    from everstep.trainer.data.megatron_indexes import passages_of
+    from everstep.trainer.views.batch_text import batch_lines
+
+    with refusing(DataError, ValueError, OSError):
+        data, samples = find_batch(run_dir, iteration - 1)
+        with Console(stderr=True).status("Reading the indexes") as progress:
+            passages = passages_of(data, samples, progress.update)
+            decode = open_tokenizer(tokenizer).decode if tokenizer else None
+            lines = list(batch_lines(passages, documents, decode))
+    if as_json:
+        listed = [passage._asdict() for passage in passages]
+        typer.echo(json.dumps({"iteration": iteration, "passages": listed}))
+    else:
+        typer.echo(f"Iteration {iteration} reads samples {samples[0]} to {samples[-1]}.")
+        typer.echo("\n".join(lines))

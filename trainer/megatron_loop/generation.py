@@ -25,6 +25,7 @@ from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
@@ -136,6 +137,8 @@ class _InFullReplica(Generation):
         elif not (assignment.has_all_replicas and Deferral.of(assignment.snapshots).is_exact):
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
+        if assignment.rank == 0:
+            hooks.attach(BatchRecorder(assignment))
         votes = Votes(
             self._world.store, assignment.rank, assignment.world_size, soundness.of_launched_work
         )

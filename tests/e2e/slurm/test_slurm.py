@@ -231,3 +231,44 @@ def test_a_job_that_loses_its_etcd_is_queued_again_and_one_that_is_stopped_is_no
     slurm(EVERSTEP, "stop", job.run_dir / "config.yaml", "--save", timeout=60)
     assert ends(slurm, job, number) == ("FAILED", "18:0", "1"), job.logs()
     job.check_like_calm(may_lose=True)
+
+
+CHECK = """import os
+
+def fans():
+    return not os.path.exists(f"{os.path.dirname(__file__)}/{os.environ['SLURMD_NODENAME']}.broken")
+"""
+
+
+@pytest.mark.chaos
+def test_a_bad_node_is_a_spare_after_a_requeue_and_can_be_excluded(slurm, tmp_path):
+    (tmp_path / "site_checks.py").write_text(CHECK)
+    slurm.environment |= {
+        "EVERSTEP_BAD_NODES": str(tmp_path / "bad-nodes"),
+        "PYTHONPATH": f"{tmp_path}:{slurm.environment.get('PYTHONPATH', '')}",
+    }
+    checks = {"extra_checks": ["site_checks:fans"], "extra_check_seconds": 1}
+    job = Job(tmp_path).write(health=checks | {"heartbeat_timeout_seconds": 20})
+    bad_nodes = partial(slurm, EVERSTEP, "health", "bad-nodes", "--names")
+    number = submit(slurm, job, "-N", "3", "--time=60")
+    job.trains_on(0, 1)
+    (tmp_path / "n0.broken").touch()
+    job.trains_on(1, 2)
+    (tmp_path / "n0.broken").unlink()
+
+    slurm("scancel", "--signal=USR1", number)
+    assert ends(slurm, job, number)[0] == "PENDING"
+    earlier = len(job.entries("plan"))
+    start_again(slurm, number)
+    job.trains_on(1, 2)
+    assert "failed in earlier jobs are spares (node0)" in job.entries("plan")[earlier]["reason"]
+    slurm("scancel", number)
+    ends(slurm, job, number)
+
+    def nodes_of_next_job():
+        options = "--parsable", "--wait", "-N1-3", f"--exclude={bad_nodes()}", "--wrap=true"
+        return slurm.job(slurm("sbatch", *options))["NodeList"]
+
+    assert nodes_of_next_job() == "n[1-2]"
+    slurm(EVERSTEP, "health", "forget", "n0")
+    assert nodes_of_next_job() == "n[0-2]"

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.trainer.data.batch_log import find_batch
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_failing_saves import check_saves, fail_writes
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, samples
@@ -122,3 +123,6 @@ def test_neither_a_recovery_nor_a_requeue_reads_the_old_blend_again(tmp_path, re
         (tmp_path / "saved/everstep/blend-until-0000002").unlink()
     job = run()
     assert (job.run.summary["outcome"], len(job.run.steps)) == ("completed", 4), job.run.output
+    batches = [find_batch(job.run.directory, step) for step in (1, 3)]
+    found = [(Path(data.sources[0].prefix).name, read) for data, read in batches]
+    assert found == [("web", range(8, 16)), (blend.read_text()[2:], range(8, 16))]

@@ -12,6 +12,7 @@ from typing import Final
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
 from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
@@ -48,6 +49,7 @@ def in_order() -> tuple[Feature, ...]:
         *steps.WORKAROUNDS,
         steps.DATA_INDEXES,
         KEPT_DATA,
+        BATCHES,
         steps.SCHEDULE_LOOKUP,
         # These hide the lost GPUs, so that all later hooks see the batch of the full job.
         DUMMY_MICROBATCHES,

@@ -218,3 +218,21 @@ def test_failed_saves_show_in_metrics_and_status_until_one_succeeds() -> None:
         assert value(series_of(metrics), "checkpoint_failures", tier="shared") == count
         status = job_status(metrics._stats, NOW)
         assert (status.failed_saves, status.save_error) == (count, error)
+
+
+def test_spikes_rollbacks_and_skips_are_counted() -> None:
+    reruns = [entry("anomaly", 107.5, id=id, step=5, kind="spike") for id in "ab"]
+    spiking = [*BEGUN, *reruns, *(step(n, 103.0 + n, spike_since=5) for n in (5, 6))]
+    found = series_of(fed(spiking))
+    assert (value(found, "loss_spikes_total"), value(found, "loss_spike_steps")) == (1, 2)
+
+    responses = [
+        entry("rollback", 110.0, generation=1, step=7, data=[3, 7], resume_step=3),
+        plan(110.0, 2, action="RESTORE", lost_steps=4),
+        entry("taken_back", 110.0, generation=2, step=3, steps=4),
+        entry("rollback", 112.0, generation=2, step=8, data=[8, 8], only_skips=True),
+    ]
+    found = series_of(fed([*spiking, *responses]))
+    assert (value(found, "rollbacks_total"), value(found, "batches_skipped_total")) == (1, 6)
+    assert value(found, "loss_spike_steps") == 0
+    assert value(found, "steps_lost_total", reason="no_copy") == 0

@@ -259,3 +259,34 @@ def test_slow_user_code_has_its_own_condition_and_its_own_time(activity):
         300.0,
         pytest.approx(0.0, abs=0.1),
     )
+
+
+def test_status_and_report_after_a_rollback_that_a_failure_interrupts(tmp_path: Path) -> None:
+    def resumed(at: float) -> dict[str, Any]:
+        return {"event": "phase_done", "at": at, "done_at": at, "phase": "resume"}
+
+    journal = [
+        *(START | {"loop": "megatron"}, plan(100.0, 1), resumed(103.0)),
+        *({"event": "checkpoint", "at": 104.5 + n, "step": n, "tier": "shared"} for n in (2, 5)),
+        {"event": "anomaly", "at": 111.0, "step": 6, "kind": "spike", "reason": "loss 40"},
+        QUIESCE | {"at": 112.0},
+        {"event": "steps_corrupt", "at": 112.0, "generation": 1, "step": 3, "last_step": 8},
+        {"event": "rollback", "at": 112.0, "generation": 1, "step": 8}
+        | {"data": [3, 8], "resume_step": 3},
+        plan(113.0, 2, action="RESTORE"),
+        {"event": "taken_back", "at": 113.0, "generation": 2, "step": 3, "steps": 5},
+        *(plan(114.0, 3), resumed(115.0), finish("saved") | {"at": 117.0}),
+    ]
+    later = [line | {"step": 9 + line["step"], "generation": 3} for line in steps(116.0, 117.0)]
+    for name, lines in ("journal", journal), ("steps", [*steps(104.0, 105.0, 106.0), *later]):
+        text = "".join(f"{json.dumps(complete(line))}\n" for line in lines)
+        (tmp_path / f"{name}.jsonl").write_text(text)
+
+    found = json.loads(CliRunner().invoke(app, ["status", str(tmp_path), "--json"]).stdout)
+    assert (found["step"], found["checkpoint"], found["skipped_batches"]) == (10, 2, [[3, 8]])
+    assert [found["ledger"][state] for state in ("productive", "redo", "slow")] == [5, 6, 0]
+    shown, page = CliRunner().invoke(app, ["status", str(tmp_path)]).stdout, report(tmp_path)
+    for text in "loss 40", "from iteration 9 back to iteration 3", "iterations 4-9":
+        assert text in shown
+        assert text in page
+    assert "<title>spike in iteration 7</title>" in page

@@ -19,6 +19,9 @@ class Bridge(library.Library):
         "build_train_valid_test_data_iterators": (
             "megatron.bridge.training.setup:setup_data_iterators"
         ),
+        "build_pretraining_data_loader": (
+            "megatron.bridge.data.loaders:build_pretraining_data_loader"
+        ),
         "train": "megatron.bridge.training.pretrain:train",
         "dummy_train_step": "megatron.bridge.training.train:_dummy_train_step",
         "evaluate": "megatron.bridge.training.eval:evaluate",

@@ -54,7 +54,7 @@ def build(call: Call) -> Any:
         getattr(config, it, False) for it in ("fast_cache_load", "defer_npy_index_mmap")
     )
     if not is_trusted and (not dist.is_initialized() or dist.get_rank() == 0):
-        for path in _files_in(_cache_of(dataset)).pop(dataset.unique_description_hash, ()):
+        for path in _files_in(cache_of(dataset)).pop(dataset.unique_description_hash, ()):
             if path.suffix == ".partial" or _is_truncated(path):
                 print(f"everstep: Removing the incomplete data index {path}.")
                 with suppress(OSError):
@@ -62,7 +62,8 @@ def build(call: Call) -> Any:
     return call()
 
 
-def _cache_of(dataset: Any) -> Path | None:
+def cache_of(dataset: Any) -> Path | None:
+    """Return the directory in which Megatron caches a data set's indexes, if it does."""
     if dataset.config.path_to_cache:
         return Path(dataset.config.path_to_cache)
     prefix = getattr(getattr(dataset, "dataset", None), "path_prefix", None)
