@@ -417,7 +417,7 @@ FAILURES = Board(
             ),
             Panel(
                 "Numerical faults",
-                "Steps in the last hour. Unequal replicas mean that a GPU computes wrong results.",
+                "Counts of the last hour. Unequal replicas mean that a GPU computes wrong results.",
                 {
                     "loss spikes": _last_hour("everstep:loss_spikes_total", "job"),
                     "rollbacks": _last_hour("everstep:rollbacks_total", "job"),

@@ -49,7 +49,8 @@ class HealthConfig(Settings):
     progress_floor_seconds: Seconds = 10.0
     """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,
     may always take this long, not counting waits for other workers. All workers may also wait for
-    each other this long before the wait is aborted."""
+    each other this long before the wait is aborted. On Megatron's loop, a rank that reads data,
+    writes files or compiles gets longer (docs/hardware.md)."""
     progress_factor: float = Field(default=5.0, ge=1, le=1000)
     """Multiplier of the hang timeout. Each phase of a step may take this many times its longest
     recent duration. A wait for other workers within the phase may take this many times its longest

@@ -114,7 +114,9 @@ class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     other in a cycle. The worker that deviates from its previous step is then blamed, or else the
     minority. With `stuck`, a worker did not reach the collective and waits for nobody. With
     `silent`, a worker is stopped, or holds Python's GIL, in which case its log has its stacks. With
-    `network`, all workers reached the collective, which on GPUs may mean a hung kernel."""
+    `network`, all workers reached the collective, which on GPUs may mean a hung kernel. A second
+    entry with `kernel` follows if aborting the collectives frees all of Megatron's ranks but one.
+    """
     devices: Sequence[str]
     """The GPUs of the workers that are blamed for the hang."""
     step: int

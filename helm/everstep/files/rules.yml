@@ -2,12 +2,16 @@
 groups:
 - name: everstep.recording
   rules:
+  - record: everstep:batches_skipped_total
+    expr: max by (cluster, namespace, job) (last_over_time(everstep_batches_skipped_total{}[5m]))
   - record: everstep:failures_total
     expr: max by (cluster, namespace, job, kind, severity) (last_over_time(everstep_failures_total{}[5m]))
   - record: everstep:journal_write_errors_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_journal_write_errors_total{}[5m]))
   - record: everstep:leader_changes_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_leader_changes_total{}[5m]))
+  - record: everstep:loss_spikes_total
+    expr: max by (cluster, namespace, job) (last_over_time(everstep_loss_spikes_total{}[5m]))
   - record: everstep:plans_total
     expr: max by (cluster, namespace, job, action) (last_over_time(everstep_plans_total{}[5m]))
   - record: everstep:recovery_phase_seconds_sum
@@ -18,6 +22,8 @@ groups:
     expr: max by (cluster, namespace, job, kind) (last_over_time(everstep_recovery_seconds_sum{}[5m]))
   - record: everstep:replicas_unequal_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_replicas_unequal_total{}[5m]))
+  - record: everstep:rollbacks_total
+    expr: max by (cluster, namespace, job) (last_over_time(everstep_rollbacks_total{}[5m]))
   - record: everstep:samples_redone_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_samples_redone_total{}[5m]))
   - record: everstep:state_seconds_total
@@ -110,6 +116,18 @@ groups:
       summary: '{{ $labels.job }} has lost committed steps'
       description: The job repeated {{ $value | printf "%.0f" }} steps, because their state was lost.
       runbook_url: docs/runbook.md#everstepstepslost
+  - alert: EverstepLossStaysHigh
+    expr: "max by (cluster, namespace, job) (everstep_loss_spike_steps{}) > 50\n  unless (max by (cluster,\
+      \ namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 0m
+    labels:
+      severity: critical
+    annotations:
+      summary: '{{ $labels.job }} has not recovered from a loss spike'
+      description: The spike began {{ $value }} steps ago, and training continues.
+      runbook_url: docs/runbook.md#eversteplossstayshigh
   - alert: EverstepGoodputLow
     expr: "everstep:goodput:ratio_rate1h < 0.9\n  and everstep:goodput:ratio_rate5m < 0.9\n  and sum by\
       \ (cluster, namespace, job) (everstep:state_seconds_total offset 1h)"
@@ -205,6 +223,24 @@ groups:
       description: Loss or gradients were not finite in {{ $value | printf "%.0f" }} steps in the last
         hour.
       runbook_url: docs/runbook.md#everstepnotfinite
+  - alert: EverstepLossSpike
+    expr: sum by (cluster, namespace, job) (increase(everstep:loss_spikes_total[15m])) > 0
+    for: 0m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} had a loss spike'
+      description: The loss or the gradient norm jumped. Run `everstep status` to see the step.
+      runbook_url: docs/runbook.md#eversteplossspike
+  - alert: EverstepBatchesSkipped
+    expr: sum by (cluster, namespace, job) (increase(everstep:batches_skipped_total[1h])) > 0
+    for: 0m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} has skipped training data'
+      description: The job skipped about {{ $value | printf "%.0f" }} batches in the last hour.
+      runbook_url: docs/runbook.md#everstepbatchesskipped
   - alert: EverstepStoreSlow
     expr: max by (cluster, namespace, job) (everstep_store_round_trip_seconds{}) > 1
     for: 5m

@@ -24,9 +24,9 @@ def test_documents_match_stock_through_a_ramp_skips_and_a_lost_replica(tmp_path)
     datasets, script = write_datasets(tmp_path), tmp_path / "pretrain_noting.py"
     script.write_text(PLAIN.read_text().replace(READ, READ + NOTE))
     flags = (
-        SMALL.replace("--global-batch-size 8", "--step-batch-size-schedule 0:4,190:8")
-        .replace("--train-iters 6", "--train-samples 52")
-        .replace("--lr-warmup-iters 2", ""),
+        SMALL.replace("--global-batch-size 8", "--step-batch-size-schedule 0:4,190:8"),
+        # Megatron sizes the data set by the first batch size.
+        "--train-iters 16 --exit-interval 8",
         f"--data-path 0.7 {tmp_path}/web 0.3 {tmp_path}/code --split 1,0,0 --eval-iters 0",
         "--tokenizer-type NullTokenizer",
     )
