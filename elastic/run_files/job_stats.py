@@ -61,6 +61,7 @@ from everstep.elastic.protocol.journal.requests import (
 )
 from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
+    RollbackEntry,
     ScriptErrorEntry,
     StepsCorruptEntry,
     UserCodeReturnedEntry,
@@ -276,6 +277,8 @@ class JobStats:
                 kept = [saved for saved in self._checkpoints if saved.step < entry.step]
                 self._checkpoints = deque(kept, maxlen=KEPT)
                 self.saved = {saved.tier: saved for saved in kept}
+            case RollbackEntry() if self.condition in ENDED:
+                self.reason += f"; it was then rolled back to iteration {entry.resume_step}"
             case CheckpointGivenUpEntry():
                 self.failed_saves[entry.tier] = entry
             case WorkersReadyEntry():

@@ -25,13 +25,13 @@ def test_documents_match_stock_through_a_ramp_skips_and_a_lost_replica(tmp_path)
     script.write_text(PLAIN.read_text().replace(READ, READ + NOTE))
     flags = (
         SMALL.replace("--global-batch-size 8", "--step-batch-size-schedule 0:4,190:8"),
-        # Megatron sizes the data set by the first batch size.
+        # Megatron sizes the data set for one microbatch per replica and iteration.
         "--train-iters 16 --exit-interval 8",
         f"--data-path 0.7 {tmp_path}/web 0.3 {tmp_path}/code --split 1,0,0 --eval-iters 0",
         "--tokenizer-type NullTokenizer",
     )
     options = {"script": script, "transformer_engine": True}
-    run_stock(tmp_path / "stock", *flags, ranks=1, **options)
+    run_stock(tmp_path / "stock", *flags, ranks=2, **options)
     skips, faults = "--iterations-to-skip 3 4", [kill(6, "backward")]
     job = run_job(tmp_path / "job", *flags, skips, faults=faults, **options)
 
@@ -39,7 +39,7 @@ def test_documents_match_stock_through_a_ramp_skips_and_a_lost_replica(tmp_path)
     for iteration in range(1, 9):
         read = (tmp_path / f"stock/read-{iteration}").read_text().splitlines()
         shown = shown_samples(job.run.directory, iteration, datasets)
-        assert [tokens[:-1] for tokens in shown] == [*map(json.loads, read)]
+        assert sorted(tokens[:-1] for tokens in shown) == sorted(map(json.loads, read))
 
 
 def test_a_gpu_that_needs_a_reset_is_recorded_with_its_uuid(tmp_path):
