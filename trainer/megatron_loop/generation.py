@@ -186,7 +186,7 @@ class _InGuest(Generation):
         rank, size = assignment.plan.rank_in_world(assignment.place), len(assignment.world)
         votes = Votes(self._world.store, rank, size, soundness.of_launched_work)
         self._resources.callback(votes.close)
-        reruns = GuestReruns(assignment, self._link, self._watch, votes)
+        reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
         self._guest = GuestRank(
             assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns
         )

@@ -8,6 +8,7 @@ weights, runs its microbatches, and sends the gradients to the full-TP ranks tha
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import chain
 from typing import Any, NoReturn
 
@@ -134,8 +135,8 @@ class GuestRank:
         full_count = self._loop.advance_to(progress, self._number)
         sums.clear()
         loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
-        with self._reruns.checking(began, has_computed=self.has_computed):
-            reports = self._loop.compute(loss_scale, added_tokens, sums.keep_counts)
+        passes = partial(self._loop.compute, loss_scale, added_tokens, sums.keep_counts)
+        reports = self._reruns.checked(passes, has_computed=self.has_computed)
         self._padded.check_gradients()
         if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
             raise GuestUnfit(why)

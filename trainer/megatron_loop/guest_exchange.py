@@ -64,6 +64,10 @@ class GuestCheck:
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
         """Do nothing. Subclasses use this hook, which runs after finished steps are reported."""
 
+    def rerun_results(self) -> list[tuple[float, float]]:
+        """Return each guest's own loss and gradient norm, after the step that the plan reruns."""
+        return []
+
     def dismiss(self, *, pauses: bool) -> None:
         """Do nothing. A subclass stops the reduced-TP replicas here, before an exit or restart."""
 
@@ -203,6 +207,10 @@ class GuestExchange(GuestCheck):
         They are sent with rank 0's next instruction.
         """
         self._committed += steps if self._gives_orders else ()
+
+    def rerun_results(self) -> list[tuple[float, float]]:
+        """Wait for the results that the guests have published before their gradients."""
+        return self._rendezvous.results()
 
     def dismiss(self, *, pauses: bool) -> None:
         """Tell the reduced-TP guest replicas to stop, and wait for their acknowledgments."""

@@ -1,8 +1,8 @@
 """Coordinates full-TP replicas and reduced-TP guest replicas through Megatron's TCPStore.
 
 Rank 0 publishes an instruction (an *order*) for each step. Guests wait for the order on the CPU,
-however long an evaluation or a save takes. Once training has begun, no full-TP rank waits for the
-store.
+however long an evaluation or a save takes. Once training has begun, a full-TP rank waits for the
+store only in a rerun.
 """
 
 from __future__ import annotations
@@ -96,6 +96,19 @@ class GuestRendezvous:
         """Wait for rank 0's next instruction to compute a step or to stop, and return it."""
         self._orders += 1
         return msgspec.msgpack.decode(self._store.get(f"order {self._orders - 1}"), type=Order)
+
+    def publish_result(self, result: tuple[float, float]) -> None:
+        """Publish a guest's own loss and gradient norm in the step that the plan reruns."""
+        plan, place = self._assignment.plan, self._assignment.place
+        if plan.rank_in_world(place) == 0:
+            self._store.set(f"result of {place.replica}", msgspec.msgpack.encode(result))
+
+    def results(self) -> list[tuple[float, float]]:
+        """Wait until each guest has called `publish_result`, and return the results."""
+        keys = (f"result of {guest.replicas[0]}" for guest in self._assignment.plan.guests)
+        return [
+            *map(msgspec.msgpack.Decoder(tuple[float, float]).decode, map(self._store.get, keys))
+        ]
 
     def acknowledge_stop(self) -> None:
         """Tell rank 0 that this rank of a reduced-TP replica has finished using the TCPStore."""

@@ -7,7 +7,6 @@ it has others, and resumes from the snapshot before the step. The ranks then lea
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
@@ -30,6 +29,7 @@ from everstep.trainer.megatron_loop.diagnosis import (
     verdict,
     verdict_on_repeat,
 )
+from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
 from everstep.trainer.numerics.loss_curve import Reading
 
 if TYPE_CHECKING:
@@ -48,13 +48,20 @@ class Reruns:
     It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
     """
 
-    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, steps: Steps) -> None:
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        steps: Steps,
+        guests: GuestCheck,
+    ) -> None:
         self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
         plan = assignment.plan
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         repeated = plan.pending_rerun.step if plan.pending_rerun else None
-        self._culprits = Culprits(assignment, watch, steps.votes)
+        self._guests, self._culprits = guests, Culprits(assignment, watch, steps.votes)
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
@@ -97,7 +104,7 @@ class Reruns:
             return
         reading = self._steps.newest_reading()
         assert reading is not None
-        replicas = self._with_guest(self._replica_results(), reading)
+        replicas = self._replica_results()
         if found := verdict_on_repeat(reading, pending_rerun, replicas, self._has_snapshot):
             may_apply = reading.kind not in NOT_FINITE
             found = self._policy.applied_to(
@@ -119,22 +126,13 @@ class Reruns:
 
     def _replica_results(self) -> list[ReplicaResult]:
         assignment, plan = self._assignment, self._assignment.plan
-        groups = [it for it in assignment.replica_groups if not plan.guest_of(it[0])]
+        groups = assignment.replica_groups
         own = next(number for number, it in enumerate(groups) if assignment.place.replica in it)
+        full = self._local.of_groups(own, len(groups) - len(plan.guests))
         return [
             ReplicaResult(tuple(it.member for replica in group for it in plan.rows[replica]), *sums)
-            for group, sums in zip(groups, self._local.of_groups(own, len(groups)), strict=True)
+            for group, sums in zip(groups, full + self._guests.rerun_results(), strict=True)
         ]
-
-    def _with_guest(self, full: list[ReplicaResult], reading: Reading) -> list[ReplicaResult]:
-        """Add a guest with the result of the whole step, which stands out only if it caused it."""
-        plan, point = self._assignment.plan, reading.point
-        if not plan.guests or not all(math.isfinite(it.loss + it.grad_norm) for it in full):
-            return full
-        if len(plan.guests) > 1 or not all(it.loss and it.grad_norm for it in full):
-            return []
-        members = tuple(member for _, member in plan.placement if member in plan.guest_members)
-        return [*full, ReplicaResult(members, point.loss, point.grad_norm)]
 
     def step_committed(self, done: StepDone, reading: Reading) -> None:
         """Report a spike that begins with this step, in case no diagnosis has."""

@@ -157,7 +157,7 @@ class Steps:
         self._check = RecoveryCheck(assignment, link, watch, votes)
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early)
-        self._reruns = Reruns(assignment, link, watch, self)
+        self._reruns = Reruns(assignment, link, watch, self, guests)
         self._why_no_snapshots = (
             assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
         )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -12,7 +14,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
 
 
 class LocalResults:
-    """The hook that records them in the `repeated` step, for a job with a policy.
+    """The hook that records them in the `repeated` step, for a job with a policy and for guests.
 
     With `--rerun-mode disabled`, it also keeps a NaN from raising an error on a single rank. The
     NaN then reaches the step's loss or gradient norm, where the policy applies.
@@ -23,20 +25,30 @@ class LocalResults:
         self._losses: list[Any] = []
         self._norms: list[Any] = []
         self._records = False
+        self.error: RuntimeError | None = None
+        """The first error that Megatron would have raised for a NaN."""
 
     def train_step(self, call: Call) -> Any:
         from megatron.core.rerun_state_machine import RerunMode, get_rerun_state_machine
 
-        machine = get_rerun_state_machine()
-        self._records = library.current().iteration(call) == self._repeated
-        if not self._records and machine.get_mode() != RerunMode.DISABLED:
+        step = library.current().iteration(call)
+        if step != self._repeated and get_rerun_state_machine().get_mode() != RerunMode.DISABLED:
             return call()
-        if self._records and (passes := call.arguments.get("forward_backward_func")):
-            call.arguments["forward_backward_func"] = wrap(passes, self._run_passes)
+        if step == self._repeated and (passes := call.arguments.get("forward_backward_func")):
+            call.arguments["forward_backward_func"] = wrap(passes, self.run_passes)
+        with self.watching_checks(step):
+            return call()
+
+    @contextmanager
+    def watching_checks(self, step: int) -> Iterator[None]:
+        """Intercept Megatron's checks in the `with` block. A guest has no `train_step` for that."""
+        from megatron.core.rerun_state_machine import get_rerun_state_machine
+
+        machine, self._records = get_rerun_state_machine(), step == self._repeated
         # This is no lasting hook, because older versions tell their checks apart by the caller.
         around(machine, "validate_result", self._validate)
         try:
-            return call()
+            yield
         finally:
             del machine.validate_result
 
@@ -52,8 +64,9 @@ class LocalResults:
         torch.distributed.all_reduce(rows := rows.cuda())
         return [(total / (count or 1), math.sqrt(square)) for total, count, square in rows.tolist()]
 
-    def _run_passes(self, call: Call) -> Any:
-        reports = call()
+    def run_passes(self, passes: Callable[[], Any]) -> Any:
+        """Call Megatron's schedule, and keep the losses that it returns."""
+        reports = passes()
         self._losses = [next(iter(it.values())) for it in reports if isinstance(it, dict) and it]
         return reports
 
@@ -64,6 +77,7 @@ class LocalResults:
             self._norms.append(result)
         try:
             call()
-        except RuntimeError:
+        except RuntimeError as error:
             if not is_number or result.isfinite():
                 raise
+            self.error = self.error or error.with_traceback(None)

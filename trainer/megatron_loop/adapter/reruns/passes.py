@@ -146,21 +146,6 @@ class RepeatedRuns:
         return runs
 
 
-class FailedChecks:
-    """The hook that lets a guest finish its passes after one of Megatron's checks has failed."""
-
-    error: RuntimeError | None = None
-    """What Megatron would have raised first."""
-
-    def validate(self, call: Call) -> None:
-        try:
-            call()
-        except RuntimeError as error:
-            if "Unexpected result" not in str(error):
-                raise
-            self.error = self.error or error
-
-
 def _tensors_in(values: Any) -> list[Tensor]:
     return [leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor)]
 
@@ -172,10 +157,8 @@ def _why_unseen(config: Any) -> str:
     return f"--{names[0].replace('_', '-')} hides what the ranks send" if names else ""
 
 
-_MACHINE, _SCHEDULES = (
-    "megatron.core.rerun_state_machine",
-    "megatron.core.pipeline_parallel.schedules",
-)
+_MACHINE = "megatron.core.rerun_state_machine"
+_SCHEDULES = "megatron.core.pipeline_parallel.schedules"
 
 CHECKSUMS: Final = Feature(
     "checksums of repeated steps",
@@ -189,7 +172,6 @@ CHECKSUMS: Final = Feature(
         RepeatedRuns: {
             f"{_MACHINE}:RerunStateMachine.should_run_forward_backward": RepeatedRuns.between_runs
         },
-        FailedChecks: {f"{_MACHINE}:RerunStateMachine.validate_result": FailedChecks.validate},
     },
     uses=(f"{_MACHINE}:RerunStateMachine.mode", f"{_MACHINE}:RerunStateMachine.state"),
 )
