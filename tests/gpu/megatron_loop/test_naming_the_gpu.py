@@ -118,3 +118,26 @@ def test_a_finite_error_in_a_guest_removes_only_the_guest(tmp_path):
     job = guests.run_with_guests(tmp_path, flags, gpus=4, faults=faults, settings=SPIKES)
 
     assert anomalies(job)[-1] == (10, "persistent", "fence", "node0/3"), job.run.output
+
+
+@pytest.mark.chaos
+def test_a_loss_spike_is_traced_to_the_gpu_with_the_wrong_logits(tmp_path):
+    spike = kill(10, "forward", 0, 1, 1, kind="spike", args={"factor": 100, "persistent": True})
+    settings = *SPIKES, "megatron.recovery=restart"
+    job = run_job(tmp_path, *FLAGS, TP2_PP2, STEADY, gpus=8, faults=[spike], settings=settings)
+
+    (injected,) = job.entries("fault_injected")
+    assert anomalies(job)[-1] == (10, "persistent", "fence", injected["device"]), job.run.output
+
+
+@pytest.mark.chaos
+def test_a_nan_in_an_expert_is_traced_through_an_interleaved_pipeline(tmp_path):
+    flags = f"""{guests.FLAGS} {TP2_PP2} --sequence-parallel --num-layers 4 --train-iters 2
+    --num-layers-per-virtual-pipeline-stage 1 --num-experts 2 --expert-model-parallel-size 2
+    --moe-token-dispatcher-type alltoall --disable-bias-linear --global-batch-size 4"""
+    faults = {1: (6, BACKWARD, nan)}
+    job = run(
+        tmp_path, faults, flags, gpus=9, spares=1, script=guests.SCRIPT, transformer_engine=True
+    )
+
+    check_removed_alone(job, faults)

@@ -6,8 +6,8 @@ wrapped instead, and only for as long as somebody observes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, Protocol
 from unittest.mock import patch
 
@@ -39,15 +39,17 @@ class Observer(Protocol):
         """Handle what this rank has received."""
 
 
-def observed_by(observer: Observer) -> AbstractContextManager[object]:
-    """Return a context in which `observer` sees the collectives, which then overlap nothing."""
+@contextmanager
+def observed_by(observer: Observer) -> Iterator[None]:
+    """Show `observer` the collectives of the `with` block, which then overlap nothing."""
     kind = type(dist.group.WORLD)
     methods: dict[str, Any] = {
         name: _observed(vars(kind)[name], observer, *positions)
         for name, positions in _ARGUMENTS.items()
         if name in vars(kind)
     }
-    return patch.multiple(kind, **methods)
+    with patch.multiple(kind, **methods):
+        yield
 
 
 def _observed(
@@ -78,6 +80,7 @@ def _is_within_replica(group: Any) -> bool:
 
 def _unmasked(tensors: Any, options: Any) -> Any:
     """Drop the huge negative numbers with which a rank stays out of a maximum, as of logits."""
-    if isinstance(options, dist.AllreduceOptions) and options.reduceOp == dist.ReduceOp.MAX:
+    operation: Any = options.reduceOp if isinstance(options, dist.AllreduceOptions) else None
+    if operation == dist.ReduceOp.MAX:
         return [tensor.detach().clamp(min=0) for tensor in tensors]
     return tensors
