@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from tests.gpu.megatron_loop.bridge_jobs import run_recipe
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_reruns_from_memory import SAVES, anomalies, saved_iteration
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
@@ -21,8 +22,8 @@ def spike(step, replica, **args):
     return kill(step, "forward", replica, kind="spike", args={"factor": 30, **args})
 
 
-def scale_losses(factors):
-    """A patch: all GPUs multiply the losses of some steps, as bad batches would."""
+def scale_outputs(factors):
+    """A patch: all GPUs scale the model's output in some steps, which mimics bad batches."""
     from everstep.trainer.megatron_loop.faults import RankFaults
 
     def output_factor(self, step):
@@ -48,15 +49,13 @@ def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
 
 @pytest.mark.chaos
 def test_without_a_policy_a_spike_right_after_a_requeue_is_reported_once(tmp_path):
-    overflows = (
-        "--fp16 --initial-loss-scale 4194304 --hysteresis 1 --pipeline-model-parallel-size 2"
-    )
-    flags = *FLAGS, SAVES, overflows, "--train-iters 26 --exit-interval 20"
-    patches = [partial(scale_losses, {20: 2.0, 21: 2.0})]
+    layout = "--fp16 --initial-loss-scale 16 --pipeline-model-parallel-size 2"
+    flags = *FLAGS, SAVES, layout, "--train-iters 24 --exit-interval 20"
+    patches = [partial(scale_outputs, {15: math.inf, 20: 30.0, 21: 30.0})]
     for _ in range(2):
         job = run_job(tmp_path, *flags, settings=AFTER_TEN_STEPS, patches=patches)
 
-    assert job.run.steps[0]["grad_norm"] is None
+    assert job.run.steps[15]["grad_norm"] is None
     assert anomalies(job) == [(20, "undecided", "continue", None)], job.run.output
     assert [line.get("spike_since") for line in job.run.steps[19:23]] == [None, 20, 20, None]
     assert len(job.processes) == 1
@@ -65,7 +64,7 @@ def test_without_a_policy_a_spike_right_after_a_requeue_is_reported_once(tmp_pat
 @pytest.mark.chaos
 def test_bad_batches_are_skipped_even_with_megatrons_reruns_disabled(stock, tmp_path):
     flags = *FLAGS, "--rerun-mode disabled"
-    patches = [partial(scale_losses, {10: math.nan, 11: 30.0})]
+    patches = [partial(scale_outputs, {10: math.nan, 11: 30.0})]
     job = run_job(tmp_path, *flags, settings=with_policy("skip_batch"), patches=patches)
 
     assert anomalies(job) == [
@@ -78,10 +77,25 @@ def test_bad_batches_are_skipped_even_with_megatrons_reruns_disabled(stock, tmp_
 
 @pytest.mark.chaos
 def test_a_spike_in_a_step_that_saves_never_reaches_a_checkpoint(tmp_path):
-    flags, patches = (*FLAGS, SAVES, "--save-interval 12"), [partial(scale_losses, {11: 30.0})]
+    flags, patches = (*FLAGS, SAVES, "--save-interval 12"), [partial(scale_outputs, {11: 30.0})]
     job = run_job(tmp_path, *flags, settings=with_policy("halt"), patches=patches)
 
     assert anomalies(job) == [(11, "undecided", "redo", None), (11, "correct", "halt", None)]
     assert job.run.summary["outcome"] == "failed_on_result_validation", job.run.output
     assert saved_iteration(job) == 11
     assert not (tmp_path / "saved/iter_0000012").exists()
+
+
+@pytest.mark.chaos
+def test_a_recipe_of_bridge_rolls_back_a_lasting_spike(tmp_path):
+    patches = [partial(scale_outputs, dict.fromkeys((10, 11, 12), 30.0))]
+    job = run_recipe(
+        tmp_path, "train.train_iters=15", settings=with_policy("rollback"), patches=patches
+    )
+
+    assert anomalies(job) == [
+        (10, "undecided", "redo", None),
+        (10, "correct", "continue", None),
+        (12, "correct", "rollback", None),
+    ], job.run.output
+    assert [line["step"] for line in job.run.steps if line["step"] >= 10] == [13, 14]
