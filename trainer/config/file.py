@@ -113,10 +113,11 @@ def _drop_former_policy(tree: dict[str, Any]) -> None:
 
     A run's config.yaml lists every setting, but back then there was no rerun.max_skips.
     """
-    match tree.get("rerun"):
-        case {"on_correct_result": "continue"} as rerun:
-            if rerun.keys() >= _FORMER_RERUN_SETTINGS and "max_skips" not in rerun:
-                rerun["on_correct_result"] = None
+    rerun = tree.get("rerun")
+    if not isinstance(rerun, dict) or "max_skips" in rerun:
+        return
+    if rerun.keys() >= _FORMER_RERUN_SETTINGS and rerun.get("on_correct_result") == "continue":
+        rerun["on_correct_result"] = None
 
 
 def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:

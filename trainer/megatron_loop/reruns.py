@@ -65,7 +65,7 @@ class Reruns:
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
-        skipped = [part for steps in plan.left_out for part in subtract(steps, listed)]
+        skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
         self._policy = Policy(config.rerun, config.spike.patience, skipped)
         self.has_policy = config.rerun.has_policy
         self._local = LocalResults(repeated)

@@ -22,7 +22,7 @@ RERUNS: Final = Feature(
             f"{_MODULE}:RerunStateMachine.should_checkpoint_and_exit": RerunMachine.decide_exit,
             f"{_MODULE}:RerunErrorInjector.maybe_inject": RerunMachine.inject,
         },
-        LocalResults: {"train_step": LocalResults.train_step},
+        LocalResults: {"train_step(forward_backward_func?)": LocalResults.train_step},
     },
     uses=in_module(
         _MODULE,
