@@ -119,7 +119,7 @@ class Saves:
         if first is None or not 0 < iteration <= first:
             return iteration == self._retained
         self._say(
-            f"The checkpoint of iteration {iteration} is kept until you delete it, because a loss "
+            f"The checkpoint of iteration {iteration} is kept for a rollback, because a loss "
             f"spike has lasted since iteration {first + 1}."
         )
         return True
