@@ -33,6 +33,7 @@ _TYPE_NAMES: dict[type[types.Type], str] = {
     types.NoneType: "null",
     types.ListType: "list",
     types.TupleType: "list",
+    types.VarTupleType: "list",
     types.DictType: "object",
 }
 
