@@ -20,6 +20,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 from everstep.elastic.snapshots.files import shards_on_disk
 
 SKIPPED: Final = "everstep/skipped"
+NON_PERSISTENT: Final = "non_persistent"
 
 
 def set_aside(save: str, iteration: int) -> list[Path]:
@@ -28,34 +29,36 @@ def set_aside(save: str, iteration: int) -> list[Path]:
     The tracker then names the newest checkpoint that is left. Whatever lies beyond the tracker
     stays, such as the base of a fine-tuning run. Raises OSError, and may then be repeated.
     """
-    tracked = tracked_iteration(save) or 0
-    return _move_checkpoints(save, iteration, tracked) if tracked > iteration else []
+    tracked, skipped = tracked_iteration(save) or 0, Path(save, SKIPPED)
+    return _move_checkpoints(Path(save), skipped, iteration, tracked) if tracked > iteration else []
 
 
 def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
     """Do as `set_aside` for all that was saved after `iteration`, up to iteration `last`.
 
-    That includes snapshots, and asynchronous saves that the tracker does not name yet.
+    That includes snapshots, asynchronous saves that the tracker does not name yet, and
+    non-persistent checkpoints, which torchrun would prefer.
     """
-    moved = _move_checkpoints(save, iteration, last)
+    skipped = Path(save, SKIPPED)
+    moved = _move_checkpoints(Path(save, NON_PERSISTENT), skipped / NON_PERSISTENT, iteration, last)
+    moved += _move_checkpoints(Path(save), skipped, iteration, last)
     snapshots = (each.snapshot for each in shards_on_disk(save))
     newer = (Path(each.folder_in(save)) for each in snapshots if each.step >= iteration)
-    return moved + [_move(folder, Path(save, SKIPPED)) for folder in newer]
+    return moved + [_move(folder, skipped) for folder in newer]
 
 
-def _move_checkpoints(save: str, iteration: int, last: int) -> list[Path]:
+def _move_checkpoints(save: Path, skipped: Path, iteration: int, last: int) -> list[Path]:
     # The newest goes first and the tracker last. After a crash in between, Megatron thus fails to
     # find its checkpoint, and neither loads nor overwrites one that was to be moved.
-    skipped = Path(save, SKIPPED)
     newer = (number for number in iterations(save)[::-1] if iteration < number <= last)
     moved = [_move(folder_of(save, number), skipped) for number in newer]
     if iteration < (tracked_iteration(save) or 0) <= last:
-        point_tracker_at(save, _newest_left(save, iteration))
+        point_tracker_at(save, _newest_left(save, skipped, iteration))
     return moved[::-1]
 
 
-def _newest_left(save: str, iteration: int) -> int | None:
-    if not iterations(save) and not iterations(Path(save, SKIPPED)):
+def _newest_left(save: Path, skipped: Path, iteration: int) -> int | None:
+    if not iterations(save) and not iterations(skipped):
         # With --freeze-all-layers, the tracker is all that Megatron saves.
         return iteration or None
     complete = {iteration, *complete_iterations(save)}

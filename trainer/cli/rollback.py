@@ -41,8 +41,8 @@ def rollback(
     """Return a job on Megatron's loop to an earlier iteration, and optionally skip bad batches.
 
     After a loss spike at iteration 4100, run `everstep rollback RUN_DIR --to 4000 --skip
-    4001-4200`. A running job rolls back at once, and the command waits until it trains again. A
-    stopped job continues from that iteration when you start it with its usual command.
+    4001-4200`. A running job rolls back after its current step, and the command waits until it
+    trains again. A stopped job continues from that iteration when you start it as usual.
 
     Nothing is deleted. Later checkpoints and snapshots move to `everstep/skipped` inside `--save`,
     so torchrun does not load them either. The skips hold for every later resume, and the command

@@ -24,16 +24,14 @@ from everstep.elastic.protocol.messages import RollbackRequested
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, RunDirTaken, held
-from everstep.elastic.snapshots.files import shards_on_disk
 from everstep.health.formatting import duration
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.history import History
-from everstep.trainer.model.megatron_checkpoints import SNAPSHOT, looks_whole, stored_in
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
+from everstep.trainer.operations.saved_states import SavedStates
 from everstep.trainer.script.torchrun_flags import how_to_reproduce
 from everstep.trainer.views.status import StatusReader
 
@@ -49,10 +47,11 @@ class Rollback:
         self._save = config.checkpoint.location if config.checkpoint.is_on else ""
         self._history = history = History(run_dir, self._save)
         self._config = with_settings(config, history.update["settings"] if history.update else {})
+        self._saved = SavedStates(self._save, config.megatron.load, history)
 
     def show(self) -> None:
         """Print where the run can return to, and what it skips."""
-        typer.echo(self._choices())
+        typer.echo(self._saved.choices())
         self._show_skips()
 
     def carry_out(self, request: RollbackRequested) -> ExitCode:
@@ -105,7 +104,7 @@ class Rollback:
         def listen(entry: object) -> None:
             match entry:
                 case RollbackRefusedEntry(request=request.id):
-                    raise ValueError(f"--to {request.step}: {entry.reason}.")
+                    raise ValueError(self._refusal(request, entry.reason))
                 case RollbackEntry(request=request.id):
                     answers.append(entry)
                 case ResumedEntry():
@@ -123,24 +122,30 @@ class Rollback:
             typer.echo(f"Abandoned checkpoints are in {Path(self._save, SKIPPED)}.")
         return True
 
+    def _refusal(self, request: RollbackRequested, reason: str) -> str:
+        refusal = f"--to {request.step}: {reason}."
+        # The controller may not know the checkpoints from before its run.
+        if self._save and request.step in self._saved.checkpoints():
+            return f"{refusal} To load that checkpoint, stop the job and repeat the command."
+        return refusal
+
     def _change_files(self, request: RollbackRequested) -> None:
         """Journal the rollback as a controller would, and then carry it out in --save."""
         save, history = self._save, self._history
         self._check_save()
-        snapshots = (each.snapshot.step + 1 for each in shards_on_disk(save))
-        reached = max(self._status.step + 1, self._tracked(), *snapshots)
+        reached = max(self._status.step + 1, self._saved.newest())
         if request.step > reached:
             raise ValueError(
                 f"--to {request.step}: The run has only reached iteration {reached}. "
-                f"{self._choices()}"
+                f"{self._saved.choices()}"
             )
-        iteration = self._newest_up_to(request.step)
+        iteration = self._saved.newest_up_to(request.step)
         # The step in flight may have begun a checkpoint.
         abandoned = Range(iteration, reached + 1)
         self._journal(request, abandoned)
         skips = *history.skips, *request.skips
         for folder in roll_back(save, abandoned, skips, history.generation + 1):
-            typer.echo(f"Moved {folder.name} to {folder.parent}.")
+            typer.echo(f"Moved aside: {folder}")
         typer.echo(f"{_returns_to(iteration, request)} Start it with its usual command.")
         if (tracked := tracked_iteration(save)) and tracked != iteration:
             typer.echo(f"That is a snapshot, so torchrun would resume from iteration {tracked}.")
@@ -178,60 +183,6 @@ class Rollback:
             ),
         )
         LineFile(self._run_dir / JOURNAL).append(b"".join(map(encode_entry, entries)))
-
-    def _newest_up_to(self, wanted: int) -> int:
-        """Return the iteration from which a stopped job resumes if it keeps at most `wanted`."""
-        snapshots, checkpoints = self._snapshots(), self._checkpoints()
-        for iteration in sorted({*snapshots, *checkpoints}, reverse=True):
-            if iteration <= wanted:
-                if iteration in snapshots or looks_whole(checkpoints[iteration]):
-                    return iteration
-                raise ValueError(
-                    f"--to {wanted}: {checkpoints[iteration]} is damaged. {self._choices()}"
-                )
-        # A mistyped number must not undo the whole run.
-        if wanted == self._beginning():
-            return wanted
-        raise ValueError(f"--to {wanted}: No saved state is that old. {self._choices()}")
-
-    def _tracked(self) -> int:
-        """Return the iteration in the tracker, unless that is the base of a fine-tuning run."""
-        load = self._config.megatron.load
-        may_be_base = load.finetune and is_same_folder(load.folder, self._save)
-        if may_be_base and not self._history.checkpoints:
-            return 0
-        return tracked_iteration(self._save) or max(self._history.checkpoints, default=0)
-
-    def _checkpoints(self) -> dict[int, Path]:
-        tracked = self._tracked()
-        return {
-            each.iteration: each.folder
-            for each in stored_in(Path(self._save))
-            if each.format != SNAPSHOT and each.is_complete and 0 < each.iteration <= tracked
-            if not self._history.is_corrupt(each.iteration)
-        }
-
-    def _snapshots(self) -> set[int]:
-        return {
-            each.snapshot.step + 1
-            for each in shards_on_disk(self._save)
-            if len(each.ranks) == each.world_size and self._history.has_snapshot(each.snapshot)
-        }
-
-    def _beginning(self) -> int | None:
-        """Return the iteration of the run's first start, unless it loaded that from --save."""
-        load, first = self._config.megatron.load, self._history.first_iteration
-        is_from_save = is_same_folder(load.folder, self._save) and (first or load.finetune)
-        return None if is_from_save else first
-
-    def _choices(self) -> str:
-        if not self._save:
-            return "The job has no --save, so it can only return to a snapshot in host memory."
-        choices = {} if (first := self._beginning()) is None else {first: " (the run's start)"}
-        choices |= dict.fromkeys(self._snapshots(), " (a snapshot)")
-        choices |= dict.fromkeys(self._checkpoints(), "")
-        listed = ", ".join(f"{number}{note}" for number, note in sorted(choices.items()))
-        return f"Iterations to return to: {listed or 'none'}."
 
     def _show_skips(self) -> None:
         by_setting = (Range(step, step + 1) for step in self._config.data.leave_out)

@@ -1,6 +1,7 @@
 """After `everstep rollback`, a job ends on the bits of stock Megatron with the printed flags."""
 
 import re
+import shlex
 import shutil
 from functools import partial
 from pathlib import Path
@@ -12,6 +13,7 @@ from everstep.elastic.checkpoint.megatron_tracker import iterations, latest_iter
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.trainer.cli.main import app
 from tests.e2e.torchrun.jobs import until
+from tests.gpu.megatron_loop.bridge_jobs import STOCK, run_recipe
 from tests.gpu.megatron_loop.jobs import run_job
 from tests.gpu.megatron_loop.test_updates import ENGINE, run_with
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
@@ -26,7 +28,6 @@ def rollback(folder, words):
     """Run the command, and return the flags that it prints for torchrun."""
     result = CliRunner().invoke(app, ["rollback", str(folder / "run"), *words.split()])
     assert result.exit_code == 0, result.output
-    print(result.output)
     return re.search(r"under torchrun, add: (.*)", result.output)[1]
 
 
@@ -45,17 +46,17 @@ def wait_for_request(step):
     Steps.step_begins = beginning
 
 
-def roll_back_while_running(folder, *flags, gpus):
+def roll_back_while_running(folder, *flags, gpus, to=2):
     def user():
         until((folder / "waiting").exists)
-        return rollback(folder, "--to 2 --skip 4-5")
+        return rollback(folder, f"--to {to} --skip 4-5")
 
     (folder / "go").touch()
     patches = [partial(wait_for_request, 6)]
     job, printed = run_with(user, folder, *FLAGS, SAVES, *flags, gpus=gpus, patches=patches)
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert printed in job.run.output
-    assert iterations(folder / "saved" / SKIPPED)[:2] == [4, 6]
+    assert [n for n in iterations(folder / "saved" / SKIPPED) if n <= 6] == [*range(to + 2, 7, 2)]
     return job, printed
 
 
@@ -83,3 +84,18 @@ def test_a_stopped_job_rolls_back_for_every_kind_of_resume(tmp_path):
         assert job.run.summary["outcome"] == "completed", job.run.output
         assert not bit_differences(job.ranks, stock, from_step=7)
         assert flags in job.run.output
+
+
+@pytest.mark.chaos
+def test_a_running_job_returns_to_its_initial_weights(tmp_path):
+    job, flags = roll_back_while_running(tmp_path, gpus=1, to=0)
+    assert not bit_differences(job.ranks, run_stock(tmp_path / "stock", *FLAGS, flags, **ENGINE))
+
+
+@pytest.mark.chaos
+def test_stock_bridge_resumes_a_recipe_that_was_rolled_back(stock, tmp_path):
+    run_recipe(tmp_path, gpus=1)
+    flags = shlex.split(rollback(tmp_path, "--to 3 --skip 5"))
+    resumed = run_stock(tmp_path, *flags, **STOCK)
+    assert [*resumed.steps] == [4, 6]
+    assert not bit_differences(resumed, stock(*flags, **STOCK), from_step=4)

@@ -17,6 +17,7 @@ from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
+from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.steps import is_void
@@ -40,6 +41,8 @@ class History:
         starts: list[int] = []
         self.update: Mapping[str, Any] | None = None
         self.last_at = 0.0
+        self.has_rolled_back = False
+        """Whether the job has rolled back or skipped a batch since its last start."""
         for entry in read_journal(run_dir) if run_dir else ():
             journaled.add(entry)
             self.last_at = entry.at
@@ -49,7 +52,9 @@ class History:
                 case UpdateAppliedEntry():
                     self.update = {"id": entry.id, "settings": entry.settings}
                 case RestartEntry():
-                    self.update = entry.update or None
+                    self.update, self.has_rolled_back = entry.update or None, False
+                case RollbackEntry():
+                    self.has_rolled_back = True
         self.checkpoints = {
             checkpoint.step + 1: checkpoint.generation
             for checkpoint in journaled_checkpoints(journaled)

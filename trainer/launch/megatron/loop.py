@@ -15,10 +15,12 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.flags import job_code
+from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.resume import MegatronStart, look_at_save, start_problems
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable
@@ -119,6 +121,13 @@ class MegatronLoop(Loop[MegatronStart]):
         with suppress(NotResumable):
             return look_at_save(self.config, run_dir, new=None, seconds=BRIEF_SECONDS).newest
         return None
+
+    def may_have_saved_after(self, step: int, run_dir: Path, code: int) -> bool:
+        """Count a save after a rollback as progress, even if it is of an earlier step."""
+        with suppress(OSError):
+            if code == ExitCode.SAVED and History(run_dir).has_rolled_back:
+                return True
+        return super().may_have_saved_after(step, run_dir, code)
 
     def checked_update(
         self, request: UpdateRequested, file: Path | None, run_dir: Path

@@ -16,7 +16,12 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     mend_tracker,
     point_tracker_at,
 )
-from everstep.elastic.checkpoint.skipped import SKIPPED, set_aside
+from everstep.elastic.checkpoint.skipped import (
+    NON_PERSISTENT,
+    SKIPPED,
+    set_abandoned_aside,
+    set_aside,
+)
 
 
 def save(root, *numbers):
@@ -72,4 +77,21 @@ def test_the_base_of_a_fine_tuning_run_stays(tmp_path):
 def test_the_progress_of_a_frozen_model_is_rewound(tmp_path):
     point_tracker_at(tmp_path, 20)
     set_aside(tmp_path, 10)
+    assert latest_iteration(tmp_path) == 10
+
+
+def test_a_rollback_rewinds_bridges_tracker_and_non_persistent_checkpoints(tmp_path):
+    save(tmp_path, 10, 20)
+    (tmp_path / TRACKER).unlink()
+    (other := tmp_path / NON_PERSISTENT).mkdir()
+    save(other, 25)
+    assert len(set_abandoned_aside(str(tmp_path), 15, 26)) == 2
+    assert (latest_iteration(tmp_path), latest_iteration(other)) == (10, None)
+    assert (tmp_path / TRAIN_STATE).exists()
+
+
+def test_the_tracker_can_return_to_a_checkpoint_in_the_torch_format(tmp_path):
+    (folder_of(tmp_path, 10) / "mp_rank_00").mkdir(parents=True)
+    save(tmp_path, 20)
+    set_abandoned_aside(str(tmp_path), 15, 21)
     assert latest_iteration(tmp_path) == 10

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from functools import partial
 from itertools import count
 from pathlib import Path
 from unittest.mock import patch
@@ -21,6 +22,8 @@ from everstep.elastic.run_files.run_dir import LOCK, write_missing
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.updated import with_settings
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.script.torchrun_flags import skip_flags
 from tests.unit.trainer.launch.test_megatron_start import WHOLE, job, saved  # noqa: F401
@@ -111,6 +114,14 @@ def test_the_next_start_or_the_leader_finishes_what_rank_0_did_not(run):
     asyncio.run(SaveLocation(str(run.save)).finish(Journaled(read_journal(run.run_dir))))
     run.run_dir = run.folder / "new"
     assert next_start(run) == (10, (Range(11, 12),))
+
+
+def test_slurm_requeues_a_job_that_has_rolled_back_behind_its_start(run):
+    is_progress = partial(loop_of(run.config()).may_have_saved_after, 29, run.run_dir)
+    rollback(run, "--to 10")
+    assert is_progress(ExitCode.SAVED) and not is_progress(ExitCode.HALTED)
+    run.controlled()
+    assert not is_progress(ExitCode.SAVED)
 
 
 def test_a_skip_can_be_removed_from_the_record(run):
