@@ -124,9 +124,10 @@ class Rollback:
 
     def _refusal(self, request: RollbackRequested, reason: str) -> str:
         refusal = f"--to {request.step}: {reason}."
-        # The controller may not know the checkpoints from before its run.
-        if self._save and request.step in self._saved.checkpoints():
-            return f"{refusal} To load that checkpoint, stop the job and repeat the command."
+        # The controller may not know the checkpoints from before its run, and never gives up a
+        # saved state for the initial weights.
+        if self._save and request.step in (self._saved.beginning(), *self._saved.checkpoints()):
+            return f"{refusal} To return there anyway, stop the job and repeat the command."
         return refusal
 
     def _change_files(self, request: RollbackRequested) -> None:

@@ -32,7 +32,7 @@ class SavedStates:
                     f"--to {wanted}: {checkpoints[iteration]} is damaged. {self.choices()}"
                 )
         # A mistyped number must not undo the whole run.
-        if wanted == self._beginning():
+        if wanted == self.beginning():
             return wanted
         raise ValueError(f"--to {wanted}: No saved state is that old. {self.choices()}")
 
@@ -46,11 +46,17 @@ class SavedStates:
             if not self._history.is_corrupt(each.iteration)
         }
 
+    def beginning(self) -> int | None:
+        """Return the iteration of the run's first start, unless it loaded that from --save."""
+        load, first = self._load, self._history.first_iteration
+        is_from_save = is_same_folder(load.folder, self._save) and (first or load.finetune)
+        return None if is_from_save else first
+
     def choices(self) -> str:
         """Return a sentence that lists the iterations."""
         if not self._save:
             return "The job has no --save, so it can only return to a snapshot in host memory."
-        choices = {} if (first := self._beginning()) is None else {first: " (the run's start)"}
+        choices = {} if (first := self.beginning()) is None else {first: " (the run's start)"}
         choices |= dict.fromkeys(self._snapshots(), " (a snapshot)")
         choices |= dict.fromkeys(self.checkpoints(), "")
         listed = ", ".join(f"{number}{note}" for number, note in sorted(choices.items()))
@@ -70,9 +76,3 @@ class SavedStates:
             for each in shards_on_disk(self._save)
             if len(each.ranks) == each.world_size and self._history.has_snapshot(each.snapshot)
         }
-
-    def _beginning(self) -> int | None:
-        """Return the iteration of the run's first start, unless it loaded that from --save."""
-        load, first = self._load, self._history.first_iteration
-        is_from_save = is_same_folder(load.folder, self._save) and (first or load.finetune)
-        return None if is_from_save else first

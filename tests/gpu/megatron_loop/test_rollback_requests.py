@@ -46,17 +46,17 @@ def wait_for_request(step):
     Steps.step_begins = beginning
 
 
-def roll_back_while_running(folder, *flags, gpus, to=2):
+def roll_back_while_running(folder, *flags, gpus):
     def user():
         until((folder / "waiting").exists)
-        return rollback(folder, f"--to {to} --skip 4-5")
+        return rollback(folder, "--to 2 --skip 4-5")
 
     (folder / "go").touch()
     patches = [partial(wait_for_request, 6)]
     job, printed = run_with(user, folder, *FLAGS, SAVES, *flags, gpus=gpus, patches=patches)
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert printed in job.run.output
-    assert [n for n in iterations(folder / "saved" / SKIPPED) if n <= 6] == [*range(to + 2, 7, 2)]
+    assert iterations(folder / "saved" / SKIPPED)[:2] == [4, 6]
     return job, printed
 
 
@@ -87,8 +87,18 @@ def test_a_stopped_job_rolls_back_for_every_kind_of_resume(tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_running_job_returns_to_its_initial_weights(tmp_path):
-    job, flags = roll_back_while_running(tmp_path, gpus=1, to=0)
+def test_only_a_stopped_job_returns_to_its_initial_weights(tmp_path):
+    def user():
+        until((tmp_path / "waiting").exists)
+        return CliRunner().invoke(app, ["rollback", str(tmp_path / "run"), "--to", "0"])
+
+    (tmp_path / "go").touch()
+    patches = [partial(wait_for_request, 6)]
+    job, refused = run_with(user, tmp_path, *FLAGS, SAVES, gpus=1, patches=patches)
+    assert refused.exit_code == 2 and "stop the job and repeat" in refused.output
+    assert len(job.run.steps) == 10
+    flags = rollback(tmp_path, "--to 0 --skip 1")
+    job = run_job(tmp_path, *FLAGS, SAVES, gpus=1, **ENGINE)
     assert not bit_differences(job.ranks, run_stock(tmp_path / "stock", *FLAGS, flags, **ENGINE))
 
 
