@@ -63,6 +63,13 @@ def test_gpu_check_finds_that_ranks_recover_in_place(tmp_path):
 
 
 @pytest.mark.chaos
+def test_gpu_check_finds_a_hung_kernel_and_an_error_of_nccl(tmp_path):
+    output = tmp_path / "gpu-check.json"
+    run("benchmarks.gpu_check", "--cpu", "--only", "hangs", "--output", output)
+    assert [row["verdict"] for row in json.loads(output.read_text())["rows"]] == ["holds"] * 3
+
+
+@pytest.mark.chaos
 def test_the_host_time_is_measured_with_a_thousand_tensors():
     said = run("benchmarks.snapshot", "--only", "host-time")
     assert int(re.search(r"(\d+) tensors", said)[1]) >= 1000

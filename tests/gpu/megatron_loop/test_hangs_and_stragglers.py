@@ -3,6 +3,7 @@
 import subprocess
 import time
 from functools import partial
+from random import Random
 
 import pytest
 import torch
@@ -204,7 +205,26 @@ def test_the_short_deadline_pauses_while_a_rank_writes_within_a_step(stock, tmp_
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
 
-SLOW_STEPS = 24
+SLOW_STEPS = 14
+
+
+def slow_down_exactly():
+    """A patch: timed work takes a millisecond with 3% of noise, times the factor of a fault `slow`.
+
+    The CPU time of such tiny kernels varies by a third, and the fault's own sleeps would triple it.
+    """
+    from everstep.trainer.megatron_loop.faults import RankFaults
+
+    factor = 1.0
+
+    def slowed(faults, step, work):
+        nonlocal factor
+        fault = faults._lasts(step, "slow")
+        noise = Random(f"{faults._assignment.rank} {step}").gauss(1, 0.03)
+        factor = noise * (fault.argument("factor") if fault else 1.0)
+        return work()
+
+    RankFaults.slowed, torch.cuda.Event.elapsed_time = slowed, lambda *_: factor
 
 
 def check_named_in_turn(folder, flags, places, **options):
@@ -215,8 +235,9 @@ def check_named_in_turn(folder, flags, places, **options):
         kill(step, "forward", **place, **slow, heal_at_step=step + SLOW_STEPS)
         for step, place in zip(starts, places, strict=True)
     ]
-    length = f"--train-iters {starts.stop} --eval-iters 0 --global-batch-size 8"
+    length = f"--train-iters {starts.stop + 1} --eval-iters 0 --global-batch-size 4"
     settings = ["health.straggler_seconds=null", "health.report_seconds=0.2"]
+    options["patches"] = [slow_down_exactly]
     job = run_job(folder, *flags, length, faults=faults, settings=settings, **options)
 
     assert job.run.summary["outcome"] == "completed", job.run.output
@@ -225,9 +246,8 @@ def check_named_in_turn(folder, flags, places, **options):
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize("ranks", HALVES, ids=str)
-def test_a_gpu_that_is_one_and_a_half_times_slower_is_named_alone(tmp_path, ranks):
-    check_named_in_turn(tmp_path, [*FLAGS, EIGHT_RANKS], [*map(place_of, ranks)], gpus=8)
+def test_each_gpu_that_is_one_and_a_half_times_slower_is_named_alone(tmp_path):
+    check_named_in_turn(tmp_path, [*FLAGS, EIGHT_RANKS], [*map(place_of, range(8))], gpus=8)
 
 
 @pytest.mark.chaos

@@ -36,7 +36,9 @@ def environment(tmp_path, monkeypatch):
 def start(job, node, nodes=3, flags=""):
     """A node of a job with two ranks. Its output would fill a pipe, and goes to a file."""
     spares = f"cluster.spare_devices={nodes - 2}"
-    settings = " ".join(f"--set {each}" for each in (*SETTINGS, spares))
+    # The held rank must not count as hung before the test has acted.
+    patient = "health.progress_floor_seconds=120"
+    settings = " ".join(f"--set {each}" for each in (*SETTINGS, spares, patient))
     line = (
         f"megatron --loop megatron --nnodes {nodes} --nproc-per-node 1 --node-rank {node} "
         f"--master-addr 127.0.0.1 {settings} --run-dir {job.run_dir} {SCRIPT} "
