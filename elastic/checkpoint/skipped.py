@@ -17,7 +17,6 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     point_tracker_at,
     tracked_iteration,
 )
-from everstep.elastic.snapshots.files import shards_on_disk
 
 SKIPPED: Final = "everstep/skipped"
 NON_PERSISTENT: Final = "non_persistent"
@@ -34,24 +33,21 @@ def set_aside(save: str, iteration: int) -> list[Path]:
 
 
 def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
-    """Do as `set_aside` for all that was saved after `iteration`, up to iteration `last`.
+    """Do as `set_aside` for all checkpoints after `iteration`, up to iteration `last`.
 
-    That includes snapshots, asynchronous saves that the tracker does not name yet, and
-    non-persistent checkpoints, which torchrun would prefer.
+    That includes asynchronous saves that the tracker does not name yet, and non-persistent
+    checkpoints, which torchrun would prefer.
     """
     skipped = Path(save, SKIPPED)
     moved = _move_checkpoints(Path(save, NON_PERSISTENT), skipped / NON_PERSISTENT, iteration, last)
-    moved += _move_checkpoints(Path(save), skipped, iteration, last)
-    snapshots = (each.snapshot for each in shards_on_disk(save))
-    newer = (Path(each.folder_in(save)) for each in snapshots if each.step >= iteration)
-    return moved + [_move(folder, skipped) for folder in newer]
+    return moved + _move_checkpoints(Path(save), skipped, iteration, last)
 
 
 def _move_checkpoints(save: Path, skipped: Path, iteration: int, last: int) -> list[Path]:
     # The newest goes first and the tracker last. After a crash in between, Megatron thus fails to
     # find its checkpoint, and neither loads nor overwrites one that was to be moved.
     newer = (number for number in iterations(save)[::-1] if iteration < number <= last)
-    moved = [_move(folder_of(save, number), skipped) for number in newer]
+    moved = [move_into(folder_of(save, number), skipped) for number in newer]
     if iteration < (tracked_iteration(save) or 0) <= last:
         point_tracker_at(save, _newest_left(save, skipped, iteration))
     return moved[::-1]
@@ -70,7 +66,8 @@ def _newest_left(save: Path, skipped: Path, iteration: int) -> int | None:
     return None
 
 
-def _move(folder: Path, into: Path) -> Path:
+def move_into(folder: Path, into: Path) -> Path:
+    """Move a directory into another, and return its path, with a suffix if its name was taken."""
     into.mkdir(parents=True, exist_ok=True)
     taken = {path.name for path in into.iterdir()}
     names = (f"{folder.name}.{number}" if number else folder.name for number in count())

@@ -26,7 +26,6 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     tracked_iteration,
 )
 from everstep.elastic.checkpoint.owner import check_sole
-from everstep.elastic.checkpoint.rollbacks import finish_rollbacks
 from everstep.elastic.controller.events import (
     CheckpointsFound,
     CleanCheckpoints,
@@ -35,6 +34,7 @@ from everstep.elastic.controller.events import (
     SnapshotsFound,
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.run_files.rollbacks import finish_rollbacks
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.snapshots.files import shards_on_disk
 

@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, mend_tracker, tracked_iteration
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
-from everstep.elastic.checkpoint.rollbacks import roll_back
 from everstep.elastic.checkpoint.skipped import set_aside
+from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks

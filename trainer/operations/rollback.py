@@ -13,7 +13,6 @@ import typer
 
 from everstep.elastic.checkpoint.megatron_tracker import tracked_iteration
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
-from everstep.elastic.checkpoint.rollbacks import roll_back
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.encoding import encode_entry
@@ -23,6 +22,7 @@ from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorru
 from everstep.elastic.protocol.messages import RollbackRequested
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.lines import LineFile
+from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, RunDirTaken, held
 from everstep.health.formatting import duration
 from everstep.ntp.layout.ranges import Range
@@ -30,8 +30,8 @@ from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.megatron.saved_states import SavedStates
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
-from everstep.trainer.operations.saved_states import SavedStates
 from everstep.trainer.script.torchrun_flags import how_to_reproduce
 from everstep.trainer.views.status import StatusReader
 

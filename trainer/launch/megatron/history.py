@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.checkpoint.rollbacks import Record, read_record
 from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -20,6 +19,7 @@ from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.rollbacks import Record, read_record
 from everstep.elastic.run_files.steps import is_void
 
 

@@ -11,13 +11,13 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, latest_iteration
-from everstep.elastic.checkpoint.rollbacks import RECORD
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import RollbackRequested
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.rollbacks import RECORD
 from everstep.elastic.run_files.run_dir import LOCK, write_missing
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app

@@ -14,11 +14,12 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.checkpoint.megatron_tracker import replace_tracker
-from everstep.elastic.checkpoint.skipped import set_abandoned_aside
+from everstep.elastic.checkpoint.skipped import SKIPPED, move_into, set_abandoned_aside
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
+from everstep.elastic.snapshots.files import shards_on_disk
 from everstep.ntp.layout.ranges import Range
 
 RECORD: Final = "everstep/rollbacks.json"
@@ -82,6 +83,9 @@ def roll_back(
         # Whoever finds the earlier state must also find the skips.
         _write(save, Record(iterations, min(before.generation, generation - 1)))
         moved = set_abandoned_aside(save, abandoned.start, abandoned.stop)
+        for each in shards_on_disk(save):
+            if each.snapshot.step >= abandoned.start:
+                moved.append(move_into(Path(each.snapshot.folder_in(save)), Path(save, SKIPPED)))
     if abandoned is not None or iterations or before != Record():
         _write(save, Record(iterations, generation))
     return moved
