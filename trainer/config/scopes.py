@@ -151,7 +151,7 @@ _FLAGS_INSTEAD: Final = {
     "checkpoint.initial_may_differ": "--dist-ckpt-strictness",
     "checkpoint.keep": "--save-retain-interval",
     "checkpoint.keep_every": "--save-retain-interval",
-    "checkpoint.from_step": "--load and --ckpt-step in a new run with another --save",
+    "checkpoint.from_step": "`everstep rollback`",
     "checkpoint.read": "--ckpt-fully-parallel-load",
     "rerun.mode": "--rerun-mode",
     "sdc.every_steps": "--check-weight-hash-across-dp-replicas-interval",

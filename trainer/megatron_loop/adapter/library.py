@@ -48,7 +48,7 @@ class Library:
         return args
 
     def training_settings(self) -> list[Any]:
-        """Return the objects from which the loop may read flags such as --iterations-to-skip."""
+        """Return the objects with flags such as --train-iters. Newer versions read the last."""
         from megatron.training import training
 
         run = getattr(training, "get_run_config", None)

@@ -63,7 +63,6 @@ class BridgeLoop(TrainingLoop):
         """The step that Bridge has just run, its logged values, and the FLOPs of earlier steps."""
 
     def save(self) -> None:
-        """Save a checkpoint, as save_interval does. All ranks must call this."""
         from megatron.bridge.training import train
 
         given = self._train_arguments

@@ -341,10 +341,7 @@ class MegatronLoop(TrainingLoop):
         return call()
 
     def _is_finished(self) -> bool:
-        from megatron.training import get_args
-
-        run = getattr(self._training, "get_run_config", None)
-        length = run().train if run else get_args()
+        length = self._library.training_settings()[-1]
         if length.train_samples and counters().consumed_train_samples >= length.train_samples:
             return True
         return bool(length.train_iters and self._state.iteration >= length.train_iters)
