@@ -234,7 +234,7 @@ class Rollbacks:
             f"{wanted.cause}, after {counted(settings.max_rollbacks, 'rollback')} within "
             f"{settings.rollback_window_steps} steps ({evidence or 'for corrupt weights'}); lower "
             "the learning rate, skip more data with `everstep rollback`, or raise "
-            "rerun.max_rollbacks",
+            "rerun.rollback_steps or rerun.max_rollbacks",
         )
         if state is not None and (state.holders or state.is_on_disk):
             return self.abandon(state.step + 1, wanted.step, wanted.cause)

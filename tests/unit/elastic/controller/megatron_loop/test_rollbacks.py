@@ -163,6 +163,7 @@ def test_too_many_rollbacks_halt_and_are_listed(start):
     stage.answer()
     assert stage.finish.outcome == "halted"
     assert "(from iteration 22 to 10, from iteration 25 to 10)" in stage.finish.reason
+    assert "raise rerun.rollback_steps" in stage.finish.reason
 
 
 def test_the_reruns_and_the_rollback_of_a_spike_keep_the_processes(start):
