@@ -43,6 +43,7 @@ BOXES: Mapping[str, Box] = {
     "trainer.own_loop": Box(2.5, 3, "everstep's own loop"),
     "trainer.megatron_loop": Box(2.5, 5, "Megatron's own loop"),
     "trainer.weights": Box(1.8, 4, "import and export"),
+    "trainer.numerics": Box(1, 6, "spikes, culprits"),
     "trainer.burn_in": Box(2.2, 6, "GPU tests"),
     "trainer.process": Box(3.4, 6, "GPU and errors"),
     "trainer.model": Box(1.6, 7, "providers, metadata"),
