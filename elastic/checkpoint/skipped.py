@@ -6,6 +6,7 @@ its next save also deletes whichever checkpoint the tracker names, even a newer 
 
 from __future__ import annotations
 
+import sys
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -39,7 +40,10 @@ def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
     checkpoints, which torchrun would prefer.
     """
     skipped = Path(save, SKIPPED)
-    moved = _move_checkpoints(Path(save, NON_PERSISTENT), skipped / NON_PERSISTENT, iteration, last)
+    # The controller does not hear of non-persistent saves, so one may lie beyond `last`.
+    moved = _move_checkpoints(
+        Path(save, NON_PERSISTENT), skipped / NON_PERSISTENT, iteration, sys.maxsize
+    )
     return moved + _move_checkpoints(Path(save), skipped, iteration, last)
 
 

@@ -18,7 +18,6 @@ from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.interruption import in_background
 from everstep.trainer.megatron_loop.load_errors import diagnosed
 from everstep.trainer.script.torchrun_flags import how_to_reproduce
 
@@ -73,13 +72,11 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     if not config.checkpoint.is_on:
         return
     abandoned = Range(iteration, snapshots.abandoned) if snapshots.abandoned > iteration else None
+    if snapshots.holders and not (plan.rolls_back or abandoned):
+        # Nothing is skipped, and a recovery from memory must not depend on storage.
+        return
     save, skips = config.checkpoint.location, _skips_of_rollbacks(assignment)
     record = partial(roll_back, save, abandoned, skips, plan.generation)
-    if snapshots.holders and not (plan.rolls_back or abandoned):
-        # A recovery from memory must not depend on storage, and the journal has the skips too.
-        if skips:
-            in_background(record, "recording-skips")
-        return
     for folder in _in_save(assignment, record) + _move_newer(assignment, iteration):
         print(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "

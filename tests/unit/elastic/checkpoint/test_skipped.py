@@ -84,7 +84,7 @@ def test_a_rollback_rewinds_bridges_tracker_and_non_persistent_checkpoints(tmp_p
     save(tmp_path, 10, 20)
     (tmp_path / TRACKER).unlink()
     (other := tmp_path / NON_PERSISTENT).mkdir()
-    save(other, 25)
+    save(other, 27)
     assert len(set_abandoned_aside(str(tmp_path), 15, 26)) == 2
     assert (latest_iteration(tmp_path), latest_iteration(other)) == (10, None)
     assert (tmp_path / TRAIN_STATE).exists()
