@@ -502,7 +502,7 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             subject = entry.device or "The program"
             return f"{subject} {verb}: {gist(entry.evidence)}{when}"
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES and loop == "megatron":
-            return f"WARNING: A spike began in iteration {entry.step + 1}: {entry.reason}"
+            return f"WARNING: Iteration {entry.step + 1} had a spike: {entry.reason}"
         case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
             # Other anomalies are shown as the reason for a failure or for the job's end.
             is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)

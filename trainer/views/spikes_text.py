@@ -24,6 +24,8 @@ def batch_names(ranges: Iterable[tuple[int, int]], loop: str) -> str:
 def rollback_of(entry: RollbackEntry, loop: str) -> str:
     """Say how far a rollback went."""
     kept = step_name(entry.resume_step - 1, loop) if entry.resume_step else "the start"
+    if entry.request:
+        return f"to {kept}, on request"
     return f"from {step_name(entry.step, loop)} back to {kept}"
 
 

@@ -15,7 +15,7 @@ from tests.gpu.stock_megatron.oracle import run_stock
 
 pytestmark = pytest.mark.chaos
 READ = "    batch = next(iterator)\n"
-NOTE = """    with open(f"read-{global_vars.get_args().curr_iteration + 1}", "a") as file:
+NOTE = """    with open(f"read-{global_vars.get_train_state().iteration + 1}", "a") as file:
         print(*batch["tokens"].tolist(), sep="\\n", file=file)
 """
 
