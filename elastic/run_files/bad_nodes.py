@@ -24,6 +24,7 @@ REPAIRED = "repaired"
 HOST = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 """A host name. Nothing else may reach the command line of another user's sbatch."""
 KEPT_SECONDS = 30 * 86_400.0
+SLOW_AGAIN_SECONDS = 3600.0
 OUTAGE_NODES, OUTAGE_SECONDS = 4, 60.0
 """A job that loses this many nodes within this time has lost its network or its allocation."""
 
@@ -72,7 +73,8 @@ def read_bad_nodes(
         times = [record.at for record in hosts[host]]
         return None in times, len(times), times[-1] or now
 
-    return {host: hosts[host] for host in sorted(hosts, key=badness, reverse=True)}
+    bad = (host for host in hosts if not _was_slow_once(hosts[host]))
+    return {host: hosts[host] for host in sorted(bad, key=badness, reverse=True)}
 
 
 def append_records(path: Path, records: Iterable[NodeRecord]) -> None:
@@ -114,6 +116,13 @@ def _parse(line: str) -> NodeRecord:
     time, *rest = fields or [""]
     at = datetime.fromisoformat(time).astimezone(UTC).timestamp() if time else None
     return NodeRecord(host, at, *rest)
+
+
+def _was_slow_once(records: Sequence[NodeRecord]) -> bool:
+    """Return whether a host's only trouble was one slow period, as a profiler can cause."""
+    times = [record.at or 0.0 for record in records]
+    is_only_slow = all(record.kind == FaultKind.STRAGGLER and record.job for record in records)
+    return is_only_slow and max(times) - min(times) < SLOW_AGAIN_SECONDS
 
 
 def _outages(records: Sequence[NodeRecord]) -> set[NodeRecord]:

@@ -126,6 +126,7 @@ from everstep.trainer.views.progress_text import (
     with_period,
 )
 from everstep.trainer.views.recoveries_text import what_was_kept
+from everstep.trainer.views.spikes_text import spike_of
 from everstep.trainer.views.update_text import sentence_of
 
 RESTARTS = "restarts"
@@ -502,7 +503,7 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             subject = entry.device or "The program"
             return f"{subject} {verb}: {gist(entry.evidence)}{when}"
         case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES and loop == "megatron":
-            return f"WARNING: Iteration {entry.step + 1} had a spike: {entry.reason}"
+            return f"WARNING: Spike: {spike_of(entry, loop)}"
         case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
             # Other anomalies are shown as the reason for a failure or for the job's end.
             is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)

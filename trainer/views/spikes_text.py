@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.journal.training import RollbackEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.status import JobStatus
 
 
@@ -21,6 +21,12 @@ def batch_names(ranges: Iterable[tuple[int, int]], loop: str) -> str:
     return f"{noun} {', '.join(few(parts))}" if parts else ""
 
 
+def spike_of(entry: AnomalyEntry, loop: str) -> str:
+    """Describe a spike, beginning with its step."""
+    step = step_name(entry.step, loop)
+    return entry.reason if entry.reason.startswith(step) else f"{step}: {entry.reason}"
+
+
 def rollback_of(entry: RollbackEntry, loop: str) -> str:
     """Say how far a rollback went."""
     kept = step_name(entry.resume_step - 1, loop) if entry.resume_step else "the start"
@@ -33,7 +39,7 @@ def spike_rows(status: JobStatus) -> Iterator[tuple[str, str]]:
     """Yield the rows of `everstep status` about spikes, rollbacks and skipped batches."""
     loop = status.loop
     if (spike := status.last_spike) is not None:
-        yield "last spike", f"in {step_name(spike.step, loop)}: {spike.reason}"
+        yield "last spike", spike_of(spike, loop)
     if status.spike_since is not None:
         yield "spike lasts", f"since {step_name(status.spike_since, loop)}"
     if status.last_rollback is not None:

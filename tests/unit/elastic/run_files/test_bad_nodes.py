@@ -89,6 +89,12 @@ def test_the_worst_nodes_come_first_and_an_outage_blames_none(path):
     assert [*read_bad_nodes(path, DAY, pytest.fail)] == ["listed", "twice", "new", "old"]
 
 
+def test_a_slow_node_counts_only_when_it_is_slow_again(path):
+    slow = ("profiled", 1), ("profiled", 2), ("hot", 1), ("hot", 4000)
+    append_records(path, (NodeRecord(*it, "straggler", job="gpt") for it in slow))
+    assert [*read_bad_nodes(path, DAY, pytest.fail)] == ["hot"]
+
+
 def test_concurrent_writers_keep_all_lines_and_let_the_group_write(path):
     path.parent.chmod(0o770)
     with ThreadPoolExecutor(8) as pool:
