@@ -44,6 +44,8 @@ _RARE: Final = re.compile(
 """The stack frames of work that occurs in few steps and may take minutes, such as compilation."""
 _AWAITS_HELPERS: Final = re.compile(r"/torch/utils/data/|/_inductor/async_compile\.py|/filelock/")
 """The stack frames in which a rank sleeps while another process reads data or compiles for it."""
+_AWAITS_SNAPSHOT: Final = re.compile(r"/snapshots\.py:\d+ before_update$")
+"""The wait for the copy of a snapshot, which first pins its memory if that is new."""
 
 
 def identity_of(assignment: Assignment) -> StackSnapshot:
@@ -90,17 +92,14 @@ class Locator:
         frames = [frame for frame in training_frames() if not _PYTHON.match(frame)]
         shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
         if not has_lasted:
-            self._drained = None
+            self._drained, self._host_work = None, HostWork()
         is_waiting = not is_reading and (
             not has_lasted
             or any(map(_IN_COLLECTIVE.search, frames))
             or any(map(_IN_EVERSTEP.search, frames[:1]))
             or not self._is_gpu_idle()
         )
-        if is_waiting:
-            # A host that waits for its GPU uses the CPU too.
-            self._host_work = HostWork()
-        elif self._host_work.is_under_way() or any(map(_AWAITS_HELPERS.search, frames)):
+        if has_lasted and self._is_host_working(frames, is_waiting):
             self.host_worked_at = time.monotonic()
         return replace(
             identity,
@@ -111,6 +110,12 @@ class Locator:
             is_waiting=is_waiting,
             step=step,
         )
+
+    def _is_host_working(self, frames: list[str], is_waiting: bool) -> bool:
+        if is_waiting:
+            # A host that waits for its GPU uses the CPU too, so its threads say nothing.
+            return any(map(_AWAITS_SNAPSHOT.search, frames)) and self._is_gpu_idle()
+        return self._host_work.is_under_way() or any(map(_AWAITS_HELPERS.search, frames))
 
     def _is_gpu_idle(self) -> bool:
         if self.stream is None:

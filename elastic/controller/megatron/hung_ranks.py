@@ -31,7 +31,9 @@ class HungRanks:
     def after_deadlock(self, hang: Hang | None, now: float) -> list[Effect]:
         """Order the ranks killed whose hosts are stuck, once the recovery has been announced."""
         if hang is not None and hang.cause is Cause.NETWORK:
-            self._suspects = {rank.device: rank for rank in self._job.stalls.workers}
+            # No abort frees a rank that waits for storage or a compiler either.
+            ranks = self._job.stalls.workers if self._job.stalls.is_in_step else ()
+            self._suspects = {rank.device: rank for rank in ranks if not rank.is_rare}
         return self._blame(hang, now)
 
     def after_aborts(self, now: float) -> list[Effect]:

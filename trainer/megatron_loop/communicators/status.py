@@ -30,16 +30,17 @@ def first_unfinished() -> dict[str, int]:
 
     The result is empty if NCCL's flight recorder is off.
     """
-    dump = getattr(torch._C._distributed_c10d, "_dump_nccl_trace_json", None)
-    # To list the collectives themselves, torch would query their CUDA events.
-    recorded = json.loads(dump(includeCollectives=False)).get("pg_status", {}) if dump else {}
-    unfinished = {}
-    for name, group in _comparable_groups():
-        # A kept communicator has the name of its first group in the recorder.
-        if status := recorded.get(str(getattr(_backend_of(group), "uid", None))):
-            finished = int(status["last_completed_collective"])
-            if finished < int(status["last_enqueued_collective"]):
-                unfinished[name] = max(finished, 0) + 1
+    unfinished, c10d = {}, vars(torch._C._distributed_c10d)
+    # The recorder is no public API.
+    with suppress(KeyError, TypeError, ValueError, RuntimeError):
+        # To list the collectives themselves, torch would query their CUDA events.
+        recorded = json.loads(c10d["_dump_nccl_trace_json"](includeCollectives=False))["pg_status"]
+        for name, group in _comparable_groups():
+            # A kept communicator has the name of its first group in the recorder.
+            if status := recorded.get(str(getattr(_backend_of(group), "uid", None))):
+                finished = int(status["last_completed_collective"])
+                if finished < int(status["last_enqueued_collective"]):
+                    unfinished[name] = max(finished, 0) + 1
     return unfinished
 
 
@@ -51,7 +52,7 @@ def failed_groups() -> list[str]:
 def has_failed(backend: Any) -> bool:
     """Return whether torch's watchdog has seen an error of NCCL, which a timeout is not."""
     with suppress(AttributeError, RuntimeError):
-        return bool(backend.get_error().name == "COMM_ERROR")
+        return bool(backend.name() == "nccl" and backend.get_error().name == "COMM_ERROR")
     return False
 
 

@@ -17,13 +17,17 @@ def stage():
     return stage
 
 
-def deadlock(stage):
+def deadlock(stage, **where):
     ranks = [StackSnapshot(it.device, rank=n, is_waiting=True) for n, it in enumerate(stage.ranks)]
     for node in {rank.device.node for rank in ranks}:
-        workers = tuple(rank for rank in ranks if rank.device.node == node)
+        workers = tuple(replace(rank, **where) for rank in ranks if rank.device.node == node)
         stage.report(node, stall=replace(stall(node, generation=1), workers=workers))
     stage.wait()
     stage.wait(LIMITS.corroboration_seconds)
+
+
+def stalled_save(stage):
+    deadlock(stage, is_rare=True, is_saving=True)
 
 
 def disconnect(stage):
@@ -53,7 +57,9 @@ def test_the_only_rank_that_cannot_leave_fails_before_the_next_plan(stage):
     assert stage.plan.is_in_place and not stage.plan.snapshots.failed_in_place
 
 
-@pytest.mark.parametrize(("trouble", "late"), [(deadlock, 0), (deadlock, 2), (disconnect, 1)])
+@pytest.mark.parametrize(
+    ("trouble", "late"), [(deadlock, 0), (deadlock, 2), (stalled_save, 1), (disconnect, 1)]
+)
 def test_otherwise_all_communicators_are_aborted_and_no_gpu_is_blamed(stage, trouble, late):
     trouble(stage)
     assert stage.sent(Quiesce)[-1].abort_all
