@@ -131,7 +131,7 @@ def test_a_loss_spike_is_traced_to_the_gpu_with_the_wrong_logits(tmp_path):
 
 @pytest.mark.chaos
 def test_a_nan_in_an_expert_is_traced_through_an_interleaved_pipeline(tmp_path):
-    flags = f"""{guests.FLAGS} {TP2_PP2} --sequence-parallel --num-layers 4 --train-iters 2
+    flags = f"""{guests.FLAGS} {TP2_PP2} --sequence-parallel --num-layers 4 --train-iters 3
     --num-layers-per-virtual-pipeline-stage 1 --num-experts 2 --expert-model-parallel-size 2
     --moe-token-dispatcher-type alltoall --disable-bias-linear --global-batch-size 4"""
     faults = {1: (6, BACKWARD, nan)}
