@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
@@ -22,6 +23,7 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.passes import Recorder, RepeatedRuns
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.interruption import in_background
 from everstep.trainer.megatron_loop.traces import Pass, first_difference, first_overflow
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
@@ -29,6 +31,9 @@ from everstep.trainer.numerics.culprit import FirstWrong, find_culprit
 
 OTHER_MASKS: Final = 1.0
 """The relative difference that other dropout masks may cause. Unrelated values differ by 1.4."""
+STORAGE_SECONDS: Final = 8.0
+"""How long a rank waits for the run directory. The step's hang timeout keeps running meanwhile."""
+T = TypeVar("T")
 
 
 class Suspects(NamedTuple):
@@ -113,8 +118,6 @@ class Culprits:
 
     def narrow(self, kind: AnomalyKind, seen_on: tuple[Member, ...]) -> Suspects:
         """Return the GPUs without which to repeat a step that was wrong again on `seen_on`."""
-        if self._assignment.rank == 0:
-            shutil.rmtree(self._root, ignore_errors=True)
         trace, is_finite = self.recorder.trace, kind not in (AnomalyKind.NAN, AnomalyKind.INF)
         first = FirstWrong(None) if is_finite else first_overflow(trace)
         own = Sign(self._sender(), first, self._assignment.rank, len(trace))
@@ -131,8 +134,7 @@ class Culprits:
         if len(suspects) == 1:
             return Suspects(suspects, "")
         signs, why = self._gather(self._compare())
-        if self._assignment.rank == 0:
-            shutil.rmtree(self._root, ignore_errors=True)
+        self._clear()
         if not (why or (signs := of_whole_groups(signs))):
             why = f"they ran at reduced TP, or left no checksums in {self._root} for other nodes"
         return _all_of(suspects, why) if why else blame(signs, suspects)
@@ -166,31 +168,41 @@ class Culprits:
 
     def _store(self, suspects: tuple[Member, ...]) -> None:
         assignment, trace = self._assignment, self.recorder.trace
+        self._clear()
+        self._votes.cast("checksums cleared").result()
         if assignment.spec.member in suspects and not assignment.guest:
             stored = _Stored(self._sender(), self._watch.step, assignment.world_size, trace)
-            # `confirm` reports what is missing.
-            with suppress(OSError):
-                self._folder.mkdir(parents=True, exist_ok=True)
-                (self._folder / f"rank{assignment.rank}").write_bytes(
-                    msgspec.msgpack.encode(stored)
-                )
+            self._try_storage(partial(self._write, stored))
         # The first report of the anomaly ends all ranks.
         self._votes.cast("checksums stored").result()
 
     def _compare(self) -> Iterator[Sign]:
         """Yield a sign for each stored trace with passes that this rank has just repeated."""
         assignment, right = self._assignment, self.recorder.trace
-        repeated, rounding = (
-            {it.id for it in right},
-            TOLERANCES[repeatability.precision()].grad_norm,
-        )
-        for sender, step, world_size, trace in self._load():
+        repeated = {it.id for it in right}
+        rounding = TOLERANCES[repeatability.precision()].grad_norm
+        for sender, step, world_size, trace in self._try_storage(self._read) or ():
             if step == self._watch.step and (passes := sum(it.id in repeated for it in trace)):
                 is_random = self.recorder.is_random and world_size != assignment.world_size
                 first = first_difference(trace, right, OTHER_MASKS if is_random else rounding)
                 yield Sign(sender, first, assignment.rank, passes)
 
-    def _load(self) -> Iterator[_Stored]:
+    def _write(self, stored: _Stored) -> None:
+        self._folder.mkdir(parents=True, exist_ok=True)
+        (self._folder / f"rank{self._assignment.rank}").write_bytes(msgspec.msgpack.encode(stored))
+
+    def _read(self) -> list[_Stored]:
+        files = self._folder.iterdir()
+        return [msgspec.msgpack.decode(file.read_bytes(), type=_Stored) for file in files]
+
+    def _clear(self) -> None:
+        if self._assignment.rank == 0:
+            self._try_storage(partial(shutil.rmtree, self._root))
+
+    def _try_storage(self, work: Callable[[], T]) -> T | None:
+        """Return None if `work` fails or stalls. `confirm` then reports missing checksums."""
+        future = in_background(work, "checksums")
+        self._watch.interruption.wait(future, seconds=STORAGE_SECONDS)
         with suppress(OSError, msgspec.DecodeError):
-            for file in self._folder.iterdir():
-                yield msgspec.msgpack.decode(file.read_bytes(), type=_Stored)
+            return future.result() if future.done() else None
+        return None

@@ -216,7 +216,8 @@ def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
 
     found = [each[:3] for each in anomalies(job)]
     assert found == [(4, "undecided", "redo"), (4, "persistent", "fence")]
-    assert degrees(job)[:3] == [[2, 2, 2], [2, 2, 1], [2]]
+    # The guest's GPU stands in for the one suspect.
+    assert degrees(job)[:3] == [[2, 2, 2], [2, 2, 1], [2, 2]]
     assert sorted(devices_blamed(job)) == ["node0/0", "node0/4"]
     check(job, flags, ranks=6)
 
