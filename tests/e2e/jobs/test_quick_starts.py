@@ -33,6 +33,7 @@ NOT_RUN = {
     r"everstep megatron": "needs Megatron-LM and Python 3.12: tests/e2e/scripts",
     r"everstep verify": "needs GPUs: tests/gpu/megatron_loop/test_verify.py",
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
+    r"everstep rollback": "needs a run on Megatron's loop: tests/gpu/megatron_loop",
     r"everstep health": "depends on the devices of the host",
 }
 SLOW = r"everstep (run .*--faults|model check|script|sample|checkpoint export|data|plan configs/)"
