@@ -2,7 +2,7 @@
 
 A snapshot is taken at the very end of a step, after the step's evaluation and save. If a failure
 interrupts either of them, the step has no snapshot, and is redone together with both.
-`elastic.snapshots.commits` describes how the ranks agree that a snapshot is committed. The same
+`snapshot_schedule` chooses the steps that get one, and commits it by the ranks' votes. The same
 votes decide after which step all ranks save a checkpoint, exit, or pause for a new plan.
 
 They also bring each step's loss, one step late. If the user's policy objects to it, the step's
@@ -26,15 +26,10 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveRequested,
     ScriptEnded,
-    SnapshotInterval,
 )
-from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
-from everstep.elastic.snapshots.client import SnapshotWriter
-from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
@@ -46,7 +41,6 @@ from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
 )
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
-from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.diagnosis import Verdict
@@ -64,7 +58,7 @@ from everstep.trainer.megatron_loop.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reruns import Reruns
 from everstep.trainer.megatron_loop.resume import Resume
 from everstep.trainer.megatron_loop.saves import Saves
-from everstep.trainer.megatron_loop.snapshot_memory import SnapshotMemory
+from everstep.trainer.megatron_loop.snapshot_schedule import SnapshotSchedule
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.step_reports import StepReports, readings_in
 from everstep.trainer.megatron_loop.votes import Result, Votes
@@ -72,11 +66,8 @@ from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
-NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
 AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""
-INTERVAL_STEPS = 20
-"""The number of steps over which the interval between snapshots is averaged."""
 
 
 class _Withheld(Exception):
@@ -118,8 +109,6 @@ class Steps:
         self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
         resources.callback(self._reports.close)
-        self._memory = SnapshotMemory(assignment)
-        self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
         self._state: TrainingState
         self._snapshots: Snapshots | None = None
         self.votes = votes
@@ -128,12 +117,9 @@ class Steps:
         self.step_began = self._evaluation_began = 0.0
         self._done = assignment.plan.resume_step - 1
         """The newest step that is done."""
-        self._first_to_commit = self._done + TRIAL_STEPS * bool(assignment.snapshots.trial)
-        """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
-        self._snapshot_step = self._done
-        """The newest step that was loaded, or of which a snapshot was taken."""
-        self._has_snapshot: list[bool] = []
-        self._interval = 1.0
+        self._schedule = SnapshotSchedule(
+            assignment, link, self._interruption, lambda: self._done, self._small_state, self._proof
+        )
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
         self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
@@ -142,9 +128,6 @@ class Steps:
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
         self._is_between_steps = False
         self._can_read_state = True
-        self._objection = ""
-        """The reason for which this rank votes against snapshots."""
-        self._doubts: set[str] = set()
         self._is_loading = self._has_begun = False
         self._own = OwnState(self.do_without_snapshots)
         resources.callback(self._own.close)
@@ -158,11 +141,8 @@ class Steps:
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early)
         self._reruns = Reruns(assignment, link, watch, self, guests)
-        self._why_no_snapshots = (
-            assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
-        )
-        if self._why_no_snapshots and assignment.rank == 0:
-            self._report_no_snapshots(self._why_no_snapshots)
+        why = assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
+        self._schedule.rule_out(why, reports=assignment.rank == 0)
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
@@ -172,21 +152,8 @@ class Steps:
             self._wants_pause = True
 
     def do_without_snapshots(self, why: str) -> None:
-        """Recover from checkpoints from now on. Any rank may call this alone, and at any time.
-
-        This rank takes no more snapshots, and the others stop after the next vote. `why` is a
-        clause that fits after "because". A trusted job only gets a warning.
-        """
-        if self._objection or self._why_no_snapshots or why in self._doubts:
-            return
-        if self._assignment.config.megatron.is_trusted:
-            self._doubts.add(why)
-            print(f"WARNING: The snapshots are trusted, although {why.partition('; ')[0]}.")
-            return
-        self._objection = why
-        self._report_no_snapshots(why)
-        if self._snapshots is not None:
-            self._snapshots.problem = why
+        """Recover from checkpoints from now on, as `SnapshotSchedule.give_up` describes."""
+        self._schedule.give_up(why)
 
     # The start.
 
@@ -211,8 +178,7 @@ class Steps:
         # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
         torch.cuda.synchronize()
         if self._resume is None:
-            if not self._why_no_snapshots:
-                self._memory.check(state.optimizer.expected_bytes())
+            self._schedule.check_memory(state.optimizer)
             self._reports.take_over((), {})
         else:
             index = self._resume.load(state)
@@ -238,23 +204,9 @@ class Steps:
         self._confirm_resume()
         self._state.optimizer.find_again()
         move_skipped(assignment, self._done + 1)
-        memory = SnapshotWriter(
-            assignment.snapshots,
-            assignment.node,
-            assignment.spec.token,
-            assignment.plan.generation,
-            assignment.rank,
-            assignment.world_size,
-            pinned_buffers.OF_PROCESS,
+        self._snapshots = self._schedule.start(
+            self._state.optimizer, self._loggers, self._resources
         )
-        # A step's logs reach the disk before its snapshot is committed.
-        around(memory, "finalize", self._loggers.once_written)
-        self._snapshots = Snapshots(
-            self._state.optimizer, memory, self._interruption, are_on=not self._why_no_snapshots
-        )
-        self._snapshots.problem = self._objection
-        self._resources.callback(memory.close)
-        self._resources.callback(self._snapshots.close)
         hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
         if self._resume is not None:
             self._state.load_random_states()
@@ -279,8 +231,7 @@ class Steps:
         if self._resume is not None:
             self._resume.finish()
             self._resume = None
-            if self._commits.committed is not None:
-                self._snapshots.release(self._commits.committed, self._commits.older)
+            self._schedule.release()
         elif self._state.iteration and self._assignment.rank == 0:
             audit.warn_of_unsaved_state(self._state.iteration)
         self._check.training_begins()
@@ -301,9 +252,7 @@ class Steps:
         self._can_read_state = not why
         if why and self._assignment.snapshots.restore is not None:
             raise RuntimeError(f"The snapshot cannot be loaded, because {why}. {features.REMEDY}.")
-        if why and not self._why_no_snapshots:
-            self._why_no_snapshots = why
-            self._report_no_snapshots(why)
+        self._schedule.rule_out(why)
 
     # A step.
 
@@ -409,7 +358,7 @@ class Steps:
             self._finalize()
         if PAUSE in agreed:
             self.commit_pending()
-            self._take_snapshot()
+            self._schedule.take()
             if self._check.may_repeat_last_step and not needs_checkpoint:
                 self._snapshots.wait()
             else:
@@ -417,8 +366,7 @@ class Steps:
             self.leave(pauses=True)
             raise Paused
         self._cast_ballot()
-        if step >= self._first_to_commit:
-            self._note_interval(step, self._take_snapshot())
+        self._schedule.take_if_due()
         self._is_between_steps = True
         return False
 
@@ -427,7 +375,7 @@ class Steps:
     def commit_now(self) -> None:
         """Take a snapshot, and wait until it is complete on all ranks. All ranks must call this."""
         self.commit_pending()
-        self._take_snapshot()
+        self._schedule.take()
         self.commit_pending()
 
     def commit_pending(self) -> None:
@@ -441,18 +389,13 @@ class Steps:
         self._cast_ballot()
         self._count_vote()
 
-    def _take_snapshot(self) -> bool:
-        assert self._snapshots is not None
-        state, slot = self._state, self._commits.take_slot(self._done)
-        if slot is not None and self._snapshots.are_on:
-            owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
-            tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
-            self._own.add_to(values, tensors)
-            unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
-            small = SmallState(state.position, tensors, values, unreported, owes, save_seconds)
-            self._snapshots.take(self._done, slot, small, self._proof())
-            self._snapshot_step = self._done
-        return slot is not None
+    def _small_state(self) -> SmallState:
+        state = self._state
+        owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
+        tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
+        self._own.add_to(values, tensors)
+        unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
+        return SmallState(state.position, tensors, values, unreported, owes, save_seconds)
 
     def _proof(self) -> Future[Any] | None:
         """Return what must succeed before the agent gets the snapshot that is being taken."""
@@ -492,18 +435,10 @@ class Steps:
         self._reports.receive(news)
 
     def _cast_ballot(self) -> None:
-        assert self._snapshots is not None
-        under_way, request = self._commits.begin_vote(), self._save_request
-        words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
+        words, request = self._schedule.ballot(), self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
         words += [PAUSE] * self._wants_pause
-        if self._snapshots.are_on and self._snapshots.problem:
-            self._report_no_snapshots(self._snapshots.problem)
-            words.append(NO_SNAPSHOTS)
-        if self._snapshots.are_on and self._commits.needs_memory:
-            fits = self._memory.fits_older(self._state.optimizer.expected_bytes())
-            words += [NO_OLDER] * (not fits)
         self._votes_cast += 1
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",
@@ -515,17 +450,12 @@ class Steps:
     def _count_vote(self) -> frozenset[str]:
         if self._vote is None:
             return frozenset()
-        assert self._snapshots is not None
         (words, news, _), self._vote = self._vote.result(), None
         self._receive_metrics(news)
-        if NO_SNAPSHOTS in words:
-            self._snapshots.are_on = False
-        incomplete = [int(word) for word in words if word.isdigit()]
-        committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
-        if committed is not None:
+        if (committed := self._schedule.count(words)) is not None:
             # Until the loop begins, the older snapshot may have to be loaded again.
             if self._resume is None:
-                self._snapshots.release(committed, self._commits.older)
+                self._schedule.release()
             self._report(committed)
         return words
 
@@ -534,22 +464,6 @@ class Steps:
         self._guests.steps_reported([done for done, _ in reported])
         for done, reading in reported:
             self._reruns.step_committed(done, reading)
-
-    def _report_no_snapshots(self, why: str) -> None:
-        self._interruption.check()
-        spec, generation = self._assignment.spec, self._assignment.plan.generation
-        self._link.send(SnapshotInterval(generation, spec.member, self._done, 1.0, why))
-
-    def _note_interval(self, step: int, has_snapshot: bool) -> None:
-        assert self._snapshots is not None
-        self._has_snapshot.append(has_snapshot or not self._snapshots.are_on)
-        if len(self._has_snapshot) < INTERVAL_STEPS:
-            return
-        interval = round(INTERVAL_STEPS / max(1, sum(self._has_snapshot)), 1)
-        if interval != self._interval and self._assignment.rank == 0:
-            spec, generation = self._assignment.spec, self._assignment.plan.generation
-            self._link.send(SnapshotInterval(generation, spec.member, step, interval))
-        self._has_snapshot, self._interval = [], interval
 
     def graph_capture_begins(self) -> None:
         """Wait until the background threads have stopped using the GPU.
@@ -596,7 +510,7 @@ class Steps:
         if self._saves.unfinalized:
             self._finalize()
         # The agents can write this step's snapshot if the ranks give up, or are stopped.
-        if self._snapshot_step < self._done:
+        if self._schedule.newest < self._done:
             self.commit_now()
         else:
             self.commit_pending()
