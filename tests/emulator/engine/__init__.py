@@ -4,7 +4,7 @@ Transformer Engine's pure-Python wheel has its modules, autograd functions and c
 the compiled extension and the Triton kernels below them are replaced, by plain torch. Like the real
 ones, the replacements run on the current stream and do not make the host wait.
 
-There is no FP8 arithmetic, flash-attn, Userbuffers or KV cache. A kernel that is absent raises
+There is no MXFP8, FP4, flash-attn, Userbuffers or KV cache. A kernel that is absent raises
 NotImplementedError with its name.
 """
 
@@ -25,6 +25,7 @@ def install():
     after_import("transformer_engine.common", _replace_kernels)
     after_import("transformer_engine.pytorch.cpp_extensions.gemm", _shrink_workspaces)
     after_import("transformer_engine.pytorch.triton.permutation", _replace_permutations)
+    after_import("transformer_engine.pytorch.quantization", _allow_block_scaling)
 
 
 def _own(name):
@@ -53,6 +54,11 @@ def _load_extension(framework):
 def _shrink_workspaces(gemm):
     """Nothing uses cuBLAS's workspaces here, and they are larger than the models of the tests."""
     gemm.get_cublas_workspace_size_bytes = lambda: 1024
+
+
+def _allow_block_scaling(quantization):
+    """The check reads the CUDA version, which a CPU build of torch lacks."""
+    quantization._FP8_BLOCK_SCALING_SUPPORT = True, ""
 
 
 def _replace_permutations(launchers):

@@ -5,34 +5,32 @@ import functools
 import torch
 from torch.nn import functional
 
-from tests.emulator.engine.kernel import kernel, refuse_quantization, wide
+from tests.emulator.engine.fp8 import output
+from tests.emulator.engine.kernel import kernel, wide
 
 
 def _plain(function, derivative):
     """The forward and backward kernels of an activation."""
 
     def activation(x, quantizer):
-        refuse_quantization(quantizer)
-        return function(wide(x)).to(x.dtype)
+        return output(function(wide(x)), x.dtype, quantizer)
 
     def activation_backward(dy, x, quantizer):
-        refuse_quantization(quantizer)
-        return derivative(wide(dy).reshape(x.shape), wide(x)).to(x.dtype)
+        return output(derivative(wide(dy).reshape(x.shape), wide(x)), x.dtype, quantizer)
 
     return kernel(activation), kernel(activation_backward)
 
 
 def _gated(function, derivative):
     def gated_activation(x, quantizer):
-        refuse_quantization(quantizer)
         gate, linear = wide(x).chunk(2, -1)
-        return (function(gate) * linear).to(x.dtype)
+        return output(function(gate) * linear, x.dtype, quantizer)
 
     def gated_activation_backward(dy, x, quantizer):
-        refuse_quantization(quantizer)
         gate, linear = wide(x).chunk(2, -1)
         dy = wide(dy).reshape(gate.shape)
-        return torch.cat([derivative(dy * linear, gate), dy * function(gate)], -1).to(x.dtype)
+        dx = torch.cat([derivative(dy * linear, gate), dy * function(gate)], -1)
+        return output(dx, x.dtype, quantizer)
 
     return kernel(gated_activation), kernel(gated_activation_backward)
 

@@ -62,4 +62,6 @@ def torch_dtype(dtype):
         DType.kFloat32: torch.float32,
         DType.kFloat16: torch.float16,
         DType.kBFloat16: torch.bfloat16,
+        DType.kFloat8E4M3: torch.float8_e4m3fn,
+        DType.kFloat8E5M2: torch.float8_e5m2,
     }[int(dtype)]

@@ -8,9 +8,9 @@ import math
 import torch
 from torch.nn import functional
 
-from tests.emulator.engine import absent
+from tests.emulator.engine import absent, fp8
 from tests.emulator.engine.enums import torch_dtype
-from tests.emulator.engine.kernel import kernel, refuse_quantization, store, wide
+from tests.emulator.engine.kernel import kernel, store, wide
 
 
 @kernel
@@ -20,7 +20,7 @@ def generic_gemm(
     *, comm_overlap=None, alpha=1.0, beta=None, **_overlap_options,
 ):  # fmt: skip
     """In the backward pass, a `bias` only asks for its gradient, and `gelu` for its derivative."""
-    refuse_quantization(quantizer)
+    a, b = _operands(a, transpose_a, b, transpose_b)
     if comm_overlap is not None:
         absent.refuse("Userbuffers")
     if out is not None:
@@ -42,9 +42,7 @@ def generic_gemm(
     elif gelu:
         gelu_input, result = result.to(dtype), functional.gelu(result, approximate="tanh")
 
-    if out is None:
-        out = result.new_empty(result.shape, dtype=dtype)
-    return store(out, result), bias_grad, gelu_input, None
+    return fp8.output(result, dtype, quantizer, out), bias_grad, gelu_input, None
 
 
 @kernel
@@ -59,6 +57,7 @@ def te_general_grouped_gemm(
     if single_output:
         outs = outs[0].view(-1, outs[0].shape[-1]).split(list(row_counts))
     for a, b, out, bias in zip(all_a, all_b, outs, biases, strict=True):
+        a, b = _operands(a, transpose_a, b, transpose_b)
         result = _product(a, transpose_a, b, transpose_b)
         if accumulate:
             result += out.view_as(result)
@@ -70,9 +69,19 @@ def te_general_grouped_gemm(
     return biases
 
 
+def _operands(a, transpose_a, b, transpose_b):
+    """Return plain tensors. FP8 is read from the bytes that run along the inner dimension."""
+    if fp8.is_fp8(a) != fp8.is_fp8(b):
+        raise RuntimeError("cuBLAS cannot multiply an FP8 matrix by one of another type.")
+    if not fp8.is_fp8(a):
+        return a, b
+    a, b = fp8.values(a, columnwise=not transpose_a), fp8.values(b, columnwise=transpose_b)
+    if (inner := _rows(a).shape[transpose_a]) % 16:
+        raise RuntimeError(f"An FP8 matmul's inner dimension is {inner}, not a multiple of 16.")
+    return a, b
+
+
 def _product(a, transpose_a, b, transpose_b):
-    if not (isinstance(a, torch.Tensor) and isinstance(b, torch.Tensor)):
-        absent.refuse("FP8 or FP4 arithmetic")
     if a.dtype != b.dtype:
         raise RuntimeError(f"cuBLAS cannot multiply {a.dtype} by {b.dtype}.")
     right = _rows(a).T if transpose_a else _rows(a)

@@ -38,7 +38,7 @@ def store(target, value):
 
 def refuse_quantization(*quantizers):
     if any(each is not None for each in quantizers):
-        absent.refuse("FP8 or FP4 arithmetic")
+        absent.refuse("FP8 in attention or in the permutation of tokens")
 
 
 def _tensors(values):

@@ -1,17 +1,16 @@
 """LayerNorm and RMSNorm over the last dimension. RMSNorm is LayerNorm with no mean and no bias."""
 
-import torch
-
 from tests.emulator.engine.enums import torch_dtype
-from tests.emulator.engine.kernel import kernel, refuse_quantization, store, wide
+from tests.emulator.engine.fp8 import output
+from tests.emulator.engine.kernel import kernel, wide
 
 
 @kernel
 def layernorm_fwd(x, gamma, beta, eps, out, quantizer, dtype, _sm_margin, zero_centered):
-    refuse_quantization(quantizer)
     mean = _rows(x).mean(1)
     y, inverse_std = _scale(_rows(x) - mean[:, None], _gain(gamma, zero_centered), eps)
-    return _output(y if beta is None else y + beta, x, out, dtype), mean, inverse_std
+    y = y if beta is None else y + beta
+    return output(y.view(x.shape), torch_dtype(dtype), quantizer, out), mean, inverse_std
 
 
 @kernel
@@ -24,9 +23,8 @@ def layernorm_bwd(dy, x, mean, inverse_std, gamma, _sm_margin, zero_centered):
 
 @kernel
 def rmsnorm_fwd(x, gamma, eps, out, quantizer, dtype, _sm_margin, zero_centered):
-    refuse_quantization(quantizer)
     y, inverse_rms = _scale(_rows(x), _gain(gamma, zero_centered), eps)
-    return _output(y, x, out, dtype), None, inverse_rms
+    return output(y.view(x.shape), torch_dtype(dtype), quantizer, out), None, inverse_rms
 
 
 @kernel
@@ -59,9 +57,3 @@ def _gain(gamma, zero_centered):
 
 def _rows(tensor):
     return wide(tensor).reshape(-1, tensor.shape[-1])
-
-
-def _output(y, x, out, dtype):
-    if out is None:
-        out = torch.empty(x.shape, dtype=torch_dtype(dtype), device=x.device)
-    return store(out, y)
