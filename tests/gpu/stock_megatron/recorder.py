@@ -144,4 +144,9 @@ def _is_among(tensor, others):
 def _on_host(named):
     """Of a tensor that FSDP shards, this rank's part."""
     local = ((name, getattr(tensor, "_local_tensor", tensor)) for name, tensor in named)
-    return {name: tensor.detach().to("cpu", copy=True) for name, tensor in local}
+    return {name: _plain(tensor.detach()).to("cpu", copy=True) for name, tensor in local}
+
+
+def _plain(tensor):
+    """In float32, the values of an FP8 tensor show any change of its bytes or scales."""
+    return tensor.dequantize(dtype=torch.float32) if hasattr(tensor, "_fp8_dtype") else tensor
