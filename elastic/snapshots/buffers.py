@@ -72,6 +72,10 @@ class Buffers:
         """Free the buffers that no slot uses. The agent keeps those that hold a snapshot."""
         self._free([*self._idle])
 
+    def numa_node(self) -> int | None:
+        """Return the NUMA node on which the agent should allocate a new buffer, if it matters."""
+        return None
+
     def map(self, descriptor: int) -> mmap.mmap:
         """Map a new buffer."""
         return mmap.mmap(descriptor, 0)

@@ -58,6 +58,8 @@ class OpenSlot(Message, frozen=True, tag="OpenSlot"):
     slot: SlotId
     size: BufferSize
     offered: Annotated[int, msgspec.Meta(ge=0, le=MOST_SLOTS)] = 0
+    numa_node: int | None = None
+    """The NUMA node of the rank's GPU, on which a new buffer is allocated."""
 
 
 class _HoldSlot(Message, frozen=True):

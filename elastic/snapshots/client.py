@@ -97,7 +97,7 @@ class SnapshotWriter:
         slot_id = self._slot(slot)
         with self._opening.use() as agent:
             offered = self._buffers.offer_for(slot, size)
-            agent.send(OpenSlot(slot_id, size, len(offered)))
+            agent.send(OpenSlot(slot_id, size, len(offered), self._buffers.numa_node()))
             for descriptor in offered:
                 agent.send_descriptor(descriptor)
             agent.answer(Done)

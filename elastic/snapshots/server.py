@@ -29,6 +29,7 @@ from typing import assert_never
 
 import msgspec
 
+from everstep.elastic.linux.numa_nodes import allocating_on
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.protocol.messages import (
     SnapshotDamaged,
@@ -328,7 +329,7 @@ class SnapshotServer:
             for _ in range(request.offered):
                 offered.append(client.channel.receive_descriptor())
                 received.callback(os.close, offered[-1])
-            with self._using(client, request.slot):
+            with self._using(client, request.slot), allocating_on(request.numa_node):
                 memory = self._cleared(request.slot, request.size, offered)
         client.channel.send(Done())
         client.channel.send_descriptor(memory.descriptor)

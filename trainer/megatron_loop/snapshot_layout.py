@@ -92,7 +92,7 @@ def lay_out(regions: Sequence[Region], offset: int = 0) -> tuple[list[Entry], in
     entries = []
     for parameter, kind, form, start, values in regions:
         entries.append(Entry(parameter, kind, form, start, values.numel(), offset))
-        offset += -(-values.nbytes // ALIGNMENT) * ALIGNMENT
+        offset += _padded_bytes(values)
     return entries, max(offset, ALIGNMENT)
 
 
@@ -114,17 +114,22 @@ def view_of(entry: Entry, memory: Tensor) -> Tensor:
 
 
 def in_segments(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
-    """Split and group flat tensors into lists of at most 16 MiB (`SEGMENT_BYTES`) each."""
-    pieces: list[list[Tensor]] = []
-    free_bytes = -1
+    """Split and group a shard's flat tensors by the 16 MiB segment in which `lay_out` puts them."""
+    segments: dict[int, list[Tensor]] = {}
+    offset = 0
     for tensor in tensors:
-        for part in tensor.split(SEGMENT_BYTES // tensor.itemsize):
-            if part.nbytes > free_bytes:
-                pieces.append([])
-                free_bytes = SEGMENT_BYTES
-            pieces[-1].append(part)
-            free_bytes -= part.nbytes
-    return pieces
+        done, size = 0, tensor.itemsize
+        while done < tensor.numel():
+            number, used = divmod(offset + done * size, SEGMENT_BYTES)
+            part = tensor[done : done + (SEGMENT_BYTES - used) // size]
+            segments.setdefault(number, []).append(part)
+            done += part.numel()
+        offset += _padded_bytes(tensor)
+    return list(segments.values())
+
+
+def _padded_bytes(tensor: Tensor) -> int:
+    return -(-tensor.nbytes // ALIGNMENT) * ALIGNMENT
 
 
 def divide(sizes: Sequence[int], part: int, parts: int) -> Iterator[range]:

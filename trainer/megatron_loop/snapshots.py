@@ -28,6 +28,7 @@ from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.snapshots.checksums import MOST_INDEX_BYTES
+from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.host_copies import HostCopies, current_stream, wait_for
 from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshot_layout import (
@@ -197,6 +198,7 @@ class Snapshots:
         if self._arrived is not None:
             with suppress(StateUnsupported):
                 self._interruption.result(self._arrived)
+        pinned_buffers.OF_PROCESS.pause_pinning()
 
     def is_complete(self, step: int) -> bool:
         """Return whether this rank's snapshot of `step` is stored on two nodes.
@@ -234,6 +236,7 @@ class Snapshots:
         self._memory.abort()
         self._copier.shutdown()
         self._sender.shutdown()
+        pinned_buffers.OF_PROCESS.pause_pinning()
         self._stream.synchronize()
         self._slots.clear()
 
@@ -248,6 +251,7 @@ class Snapshots:
         if size > self._size:
             self._size = size
             self._slots.clear()
+        pinned_buffers.OF_PROCESS.pause_pinning()
         slot = self._slot(number)
         with torch.cuda.stream(self._stream), torch.no_grad():
             self._stream.wait_event(updated)
@@ -290,6 +294,7 @@ class Snapshots:
         self._interruption.check()
         for entry in self._bulky:
             view_of(entry, self._slots[number].whole).copy_(tensors.pop(entry.parameter).flatten())
+        pinned_buffers.OF_PROCESS.resume_pinning()
         return placed, self._encoded, tensors, self._bulky
 
     def _send(
