@@ -20,6 +20,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.sync.guest_link import OneByOne, buffer_for
 from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
@@ -68,7 +69,8 @@ class GuestRank:
         self._number = assignment.plan.guests.index(assignment.guest)
         width = len(assignment.guest.replicas)
         self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
-        self._loop = GuestLoop(self, watch.with_faults)
+        loop = BridgeGuestLoop if assignment.config.megatron.bridge else GuestLoop
+        self._loop = loop(self, watch.with_faults)
         hooks.attach(self._padded, self._loop)
         self._model: list[Any] = []
         self._buffers: Buffers

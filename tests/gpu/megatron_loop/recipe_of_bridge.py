@@ -2,7 +2,8 @@
 
 The recipe pretrains a small GPT. With `peft=LoRA`, `DoRA` or `none`, and `base=FOLDER`, it
 fine-tunes the Hugging Face model in that directory on the JSONL files next to it, and writes the
-trained model's logits for `PROBE` to logits.pt.
+trained model's logits for `PROBE` to logits.pt. With `builder=True`, the GPT has a model config
+instead of a provider.
 """
 
 import ast
@@ -14,7 +15,9 @@ from pathlib import Path
 import torch
 from megatron.bridge import AutoBridge
 from megatron.bridge.data.builders import GPTSFTDatasetConfig
+from megatron.bridge.models.gpt.model_config import BridgeGPTModelConfig
 from megatron.bridge.models.gpt_provider import GPTModelProvider
+from megatron.bridge.models.transformer_config import TransformerConfig
 from megatron.bridge.peft.canonical_lora import CanonicalLoRA
 from megatron.bridge.peft.dora import DoRA
 from megatron.bridge.peft.lora import LoRA
@@ -31,10 +34,12 @@ PROBE = [[5, 9, 33, 2, 41, 17, 60, 8]]
 MockGPTLowLevelDataset.size = 12
 
 
-def pretraining():
-    model = GPTModelProvider(
-        num_layers=2, hidden_size=32, num_attention_heads=4, ffn_hidden_size=64, seq_length=LENGTH
-    )
+def pretraining(has_builder=False):
+    sizes = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4, "ffn_hidden_size": 64}
+    if has_builder:
+        model = BridgeGPTModelConfig(transformer=TransformerConfig(**sizes), seq_length=LENGTH)
+    else:
+        model = GPTModelProvider(**sizes, seq_length=LENGTH)
     model.make_vocab_size_divisible_by = 16
     return sections.ConfigContainer(
         model=model,
@@ -110,7 +115,7 @@ class AfterTraining(Callback):
 
 def main(given):
     kind, base = given.pop("peft", None), given.pop("base", None)
-    config = fine_tuning(kind, base) if kind else pretraining()
+    config = fine_tuning(kind, base) if kind else pretraining(given.pop("builder", False))
     # Apex is not installed.
     config.model.gradient_accumulation_fusion = False
     if given.pop("extra", None):

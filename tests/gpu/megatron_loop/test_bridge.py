@@ -129,7 +129,7 @@ def test_the_dry_run_reads_the_configuration(tmp_path):
     assert (job["parallel"]["tensor"], job["parallel"]["replicas"]) == (2, 2)
     assert (job["train"]["steps"], job["train"]["dtype"]) == (6, "bfloat16")
     assert job["checkpoint"]["location"] == str(tmp_path / "saved")
-    assert "Megatron Bridge" in job["megatron"]["guests"]["why_not"]
+    assert job["megatron"]["guests"]["degrees"] == [1, 2]
     assert "checkpoint.save_optim: Switched on" in run.output
 
 

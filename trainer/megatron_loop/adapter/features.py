@@ -24,7 +24,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
-from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
+from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import MEGATRON_LM_GUESTS, REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
 from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
@@ -35,6 +35,7 @@ REMEDY: Final = "All nodes need the same Megatron"
 _IN_LEVELS: Final = (
     *(SNAPSHOTS, FSDP_SNAPSHOTS, DUMMY_MICROBATCHES, FEWER_REPLICAS, REDUCED_TP),
     *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS, SMALLER_BATCHES),
+    *(MEGATRON_LM_GUESTS, bridge.BRIDGE_GUESTS),
 )
 """The features that need no note, because a job that misses them says so with its level."""
 
@@ -42,9 +43,11 @@ _IN_LEVELS: Final = (
 def in_order() -> tuple[Feature, ...]:
     """Return the features for this process's library. Each one's hooks wrap those before it."""
     if isinstance(library.current(), Bridge):
-        layouts, loop = [bridge.BRIDGE_FEWER_REPLICAS], [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
+        layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]
+        loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
     else:
-        layouts, loop = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, REDUCED_TP], [steps.MEGATRON_LM]
+        layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
+        loop = [steps.MEGATRON_LM]
     return (
         *steps.WORKAROUNDS,
         steps.DATA_INDEXES,
@@ -54,6 +57,7 @@ def in_order() -> tuple[Feature, ...]:
         # These hide the lost GPUs, so that all later hooks see the batch of the full job.
         DUMMY_MICROBATCHES,
         *layouts,
+        REDUCED_TP,
         steps.STEPS,
         # The library's own hooks update the counters that those of STEPS report.
         *loop,
@@ -111,7 +115,8 @@ def why_exact_batch() -> str:
 
 def why_no_guests() -> str:
     """Return what Megatron lacks to run a replica at reduced TP, or ""."""
-    return why_not_fewer() or _why_off([REDUCED_TP], "0.16")
+    own = bridge.BRIDGE_GUESTS if isinstance(library.current(), Bridge) else MEGATRON_LM_GUESTS
+    return why_not_fewer() or _why_off([REDUCED_TP, own], "0.16")
 
 
 def _why_off(features: Iterable[Feature], oldest: str = "0.13") -> str:

@@ -26,6 +26,8 @@ _VALIDATE_MIMO: Final = (
 _SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
 """The sections of Bridge's ConfigContainer whose fields are read as Megatron flags. If several have
 the same field, the last one wins."""
+LOGGERS: Final = ("tensorboard_dir", "wandb_project", "mlflow_experiment", "comet_project")
+"""The fields of the section `logger` that each switch a logger on."""
 _RENAMED: Final = {
     "num_experts": "num_moe_experts",
     "swiglu": "gated_linear_unit",
@@ -96,11 +98,11 @@ def switch_off(config: Any) -> list[str]:
 
 def flags_of(config: Any) -> Namespace:
     """Return Megatron-LM's flags for the same job. Flags that Bridge lacks keep their defaults."""
+    from megatron.core.datasets.gpt_dataset import GPTDatasetConfig
     from megatron.training.arguments import add_megatron_arguments
 
     flags = vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
-    model = getattr(config.model, "transformer", config.model)
-    for part in (*(getattr(config, name) for name in _SECTIONS), model, config.model):
+    for part in _parts(config):
         flags |= {field.name: getattr(part, field.name, None) for field in fields(part)}
     flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
     flags |= {
@@ -112,9 +114,24 @@ def flags_of(config: Any) -> Namespace:
         # Bridge has this field, and ignores it.
         "step_batch_size_schedule": None,
         "why_not_fewer": next(_obstacles(config), ""),
+        "why_no_guests": next(_obstacles_to_guests(config), ""),
+        "has_varying_lengths": not isinstance(config.dataset, GPTDatasetConfig),
         **_start(config),
     }
     return Namespace(**flags)
+
+
+def set_flags(config: Any, flags: dict[str, Any]) -> None:
+    """Assign Megatron-LM's `flags` in every section of `config` that has a field for them."""
+    named = flags | {name: flags[flag] for flag, name in _RENAMED.items() if flag in flags}
+    for part in *_parts(config), config.logger, config.rerun_state_machine:
+        for name in named.keys() & {field.name for field in fields(part)}:
+            setattr(part, name, named[name])
+
+
+def _parts(config: Any) -> list[Any]:
+    model = getattr(config.model, "transformer", config.model)
+    return [*(getattr(config, name) for name in _SECTIONS), model, config.model]
 
 
 def _start(config: Any) -> dict[str, Any]:
@@ -142,6 +159,16 @@ def _obstacles(config: Any) -> Iterator[str]:
     is_by_microbatch = getattr(config.dataset, "dataloader_type", None) != "batch"
     if is_by_microbatch and not getattr(config.dataset, "drop_last", True):
         yield "without dataset.drop_last, the last batch depends on the number of replicas"
+
+
+def _obstacles_to_guests(config: Any) -> Iterator[str]:
+    """Yield the reasons, beyond its flags, for which no replica can run at reduced TP."""
+    if config.peft is not None:
+        yield "config.peft adds adapters, which everstep cannot reshard to another TP degree"
+    if getattr(config.model, "restore_modelopt_state", False):
+        yield "model.restore_modelopt_state loads quantizers whose state a guest would lack"
+    if getattr(getattr(config, "tensor_inspect", None), "enabled", False):
+        yield "config.tensor_inspect would miss the tensors of a guest"
 
 
 def _wrap_once_imported(name: Name, wrapper: Callable[[Call], Any]) -> None:

@@ -9,11 +9,14 @@ from everstep.trainer.megatron_loop.adapter.bridge.fewer_replicas import FullJob
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, silence_errors
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads, load_base_model
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop, resize
 from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import NEEDS_ALL_GPUS
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
+from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.steps import workarounds
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
@@ -102,6 +105,33 @@ BRIDGE_FEWER_REPLICAS: Final = Feature(
         Bridge.LOGGED_MICROBATCHES,
         f"{_DATA}.samplers:MegatronPretrainingBatchSampler."
         "_global_batch_size_on_this_data_parallel_rank",
+    ),
+)
+
+BRIDGE_GUESTS: Final = Feature(
+    "reduced TP on Bridge's loop",
+    without=REDUCED_TP.without,
+    hooks={
+        PaddedModel: {VALIDATE: resize},
+        BridgeGuestLoop: {
+            VALIDATE: BridgeGuestLoop.change_arguments,
+            f"{_SETUP}:setup_optimizer(model)": BridgeGuestLoop.set_up,
+            f"{_SETUP}:_should_load_checkpoint": BridgeGuestLoop.should_load,
+            "train(forward_step_func, model, train_data_iterator, pg_collection)": (
+                BridgeGuestLoop.train
+            ),
+        },
+    },
+    uses=(
+        f"{_SETUP}:finalize_model_grads",
+        *in_module(
+            f"{_TRAINING}.train",
+            "P2PCommunicator",
+            "_dummy_train_step(reads_batch_on_skip)",
+            "_resolve_reads_batch_on_skip",
+            "make_data_iterator_list",
+            "prepare_forward_step_func",
+        ),
     ),
 )
 

@@ -86,7 +86,7 @@ class FullJob:
     def batches_to_skip(self, call: Call) -> Any:
         count = call()
         is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
-        return count if is_whole or not count else self._replicas().padded_count(count)
+        return count if is_whole or not count else self._replicas().skipping.padded_count(count)
 
     def build_loader(self, call: Call) -> Any:
         given, replicas = call.arguments, self._replicas().evaluating

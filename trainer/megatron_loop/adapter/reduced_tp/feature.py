@@ -21,36 +21,26 @@ REDUCED_TP: Final = Feature(
     hooks={
         # In the full replicas.
         StepsWithGuests: {
-            "train_step(forward_backward_func, config)": StepsWithGuests.train_step,
+            "train_step(forward_backward_func, model)": StepsWithGuests.train_step,
             REDUCTIONS_END: StepsWithGuests.end_reductions,
         },
         Vocabulary: {f"{_GPT}.__init__(vocab_size)": Vocabulary.build},
         # In a guest.
         PaddedModel: {
-            VALIDATE: PaddedModel.resize,
             f"{_GPT}.__init__(vocab_size)": PaddedModel.build,
             f"{_GPT}.forward(input_ids, attention_mask, labels, loss_mask)": PaddedModel.forward,
             f"{_ROUTER}.__init__(config)": PaddedModel.build_router,
             f"{_ROUTER}.forward(input, padding_mask)": PaddedModel.route,
         },
         GuestLoop: {
-            VALIDATE: GuestLoop.change_arguments,
-            "get_megatron_optimizer": GuestLoop.without_optimizer,
-            "get_megatron_muon_optimizer?": GuestLoop.without_optimizer,  # Up to 0.17.
-            "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
-            "setup_model_and_optimizer": GuestLoop.set_up,
-            "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
             REDUCTIONS_END: GuestLoop.end_reductions,
         },
     },
     # A script's wrapper of the model then sees neither padded inputs nor padded outputs.
     inside=(f"{_GPT}.forward",),
     uses=(
-        "_seqlen_stats_in_iteration?",  # From 0.18 on.
-        "update_train_iters?",  # Up to 0.20.
         f"{_ROUTER}._maintain_float32_expert_bias",
         f"{_ROUTER}.local_tokens_per_expert",
-        "finalize_model_grads",
         f"{_GPT}.compute_language_model_loss(labels, logits)",
         "megatron.core.tensor_parallel:model_parallel_cuda_manual_seed",
         *in_module(
@@ -59,5 +49,26 @@ REDUCED_TP: Final = Feature(
             "_ParamAndGradBuffer.data_parallel_group",
             "_ParamAndGradBuffer.param_index_map",
         ),
+    ),
+)
+
+MEGATRON_LM_GUESTS: Final = Feature(
+    "reduced TP on Megatron-LM's loop",
+    without=REDUCED_TP.without,
+    hooks={
+        PaddedModel: {VALIDATE: PaddedModel.resize},
+        GuestLoop: {
+            VALIDATE: GuestLoop.change_arguments,
+            "get_megatron_optimizer": GuestLoop.without_optimizer,
+            "get_megatron_muon_optimizer?": GuestLoop.without_optimizer,  # Up to 0.17.
+            "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
+            "setup_model_and_optimizer": GuestLoop.set_up,
+            "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
+        },
+    },
+    uses=(
+        "_seqlen_stats_in_iteration?",  # From 0.18 on.
+        "update_train_iters?",  # Up to 0.20.
+        "finalize_model_grads",
     ),
 )

@@ -75,8 +75,8 @@ def sizes_of(args: Namespace) -> Sizes:
 def why_no_guests(args: Namespace) -> str:
     """Return the reason why the job cannot have reduced-TP guest replicas, or "" if it can."""
     flags = vars(args)
-    if flags.get("bridge"):
-        return "guests need Megatron-LM's loop, and this job runs Megatron Bridge's"
+    if flags.get("why_no_guests"):  # Megatron Bridge has settings without a flag.
+        return str(flags["why_no_guests"])
     found = why_not(args) or next(given_flags(flags, _FLAGS), "")
     if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
         return f"--tokenizer-type {tokenizer} is for BERT and T5, which are not GPTModels"
@@ -123,6 +123,8 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
     if whole.tensor % degree == 0:
         return
     yield from given_flags(args, _FLAGS_OF_PADDING)
+    if args.get("has_varying_lengths") and args["sequence_parallel"]:
+        yield "with sequence parallelism, samples of varying length cannot be padded"
     if args["context_parallel_size"] > 1:
         yield "with context parallelism, heads and sequences cannot be padded"
     if args.get("mtp_num_layers") and args["hidden_size"] % degree:

@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn, Protocol
 
 from torch import Tensor
 
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
@@ -43,6 +44,7 @@ _CHANGED: Final[dict[str, Any]] = {
     "expert_num_distributed_optimizer_instances": None,
     "nccl_ub": False,
     "use_sharp": False,
+    "sharp_enabled_group": None,
     # These need the sizes of the full replicas, or bypass the model's forward method.
     "tp_comm_overlap": False,
     "defer_embedding_wgrad_compute": False,
@@ -92,16 +94,16 @@ class GuestLoop:
         """
         from megatron.core import num_microbatches_calculator as batches
         from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
-        from megatron.training import get_args
 
         consumed = counters().consumed_train_samples
         while consumed < progress.counters["consumed_train_samples"]:
             # The full replicas have skipped a step because of --iterations-to-skip.
             batches.update_num_microbatches(consumed, consistency_check=False)
-            self._training.dummy_train_step(self._given["train_data_iterator"])
+            self._skip_step()
             consumed += batches.get_current_global_batch_size()
-        set_progress(progress)
-        seed = (get_args().seed * _SEED_STRIDE + progress.step) * _SEED_STRIDE + guest
+        self._set_progress(progress)
+        args = library.current().arguments()
+        seed = (args.seed * _SEED_STRIDE + progress.step) * _SEED_STRIDE + guest
         stage = self._training.mpu.get_pipeline_model_parallel_rank()
         model_parallel_cuda_manual_seed((seed * _SEED_STRIDE + 100 * stage) % 2**62)
         return int(batches.get_num_microbatches())
@@ -116,9 +118,8 @@ class GuestLoop:
         of the global batch, which the full replicas have. `keep_counts` gets this rank's tokens.
         """
         from megatron.core import num_microbatches_calculator as batches
-        from megatron.training import get_args
 
-        args, given = get_args(), self._given
+        given = self._given
         config, model = given["config"], given["model"]
 
         def finalize(chunks: list[Any], tokens: Tensor | None = None, **named: Any) -> None:
@@ -133,15 +134,7 @@ class GuestLoop:
             if chunk.ddp_config.use_distributed_optimizer:
                 chunk.start_param_sync(force_sync=True)
             chunk.zero_grad_buffer()
-        reports: Reports = self._wrap(self._training.get_forward_backward_func())(
-            forward_step_func=given["forward_step_func"],
-            data_iterator=given["train_data_iterator"],
-            model=model,
-            num_microbatches=batches.get_num_microbatches(),
-            seq_length=args.seq_length + added_tokens,
-            micro_batch_size=args.micro_batch_size,
-            forward_only=False,
-        )
+        reports = self._run_schedule(batches.get_num_microbatches(), added_tokens)
         counters().consumed_train_samples += batches.get_current_global_batch_size()
         return reports
 
@@ -151,10 +144,7 @@ class GuestLoop:
 
     def change_arguments(self, call: Call) -> Any:
         validated, args = call(), vars(call.arguments["args"])
-        args.update({name: value for name, value in _CHANGED.items() if name in args})
-        if args["moe_token_dispatcher_type"] == "flex":
-            # The flex dispatcher has kernels only for some numbers of ranks.
-            args["moe_token_dispatcher_type"] = "alltoall"
+        args.update({name: value for name, value in overrides(args).items() if name in args})
         return validated
 
     def without_optimizer(self, _: Call) -> None:
@@ -170,13 +160,16 @@ class GuestLoop:
 
     def set_up(self, call: Call) -> Any:
         built = call()
-        set_progress(self._listener.model_built(built[0]))
+        self._set_progress(self._listener.model_built(built[0]))
         return built
 
     def train(self, call: Call) -> NoReturn:
         given = call.arguments
         finalize = given["config"].finalize_model_grads_func or self._training.finalize_model_grads
-        self._given = given | {"finalize": finalize}
+        self._train(given | {"finalize": finalize})
+
+    def _train(self, given: dict[str, Any]) -> NoReturn:
+        self._given = given
         for chunk in given["model"]:
             chunk.train()
             # The padding must be zero, whatever the script has initialized since the set-up.
@@ -184,12 +177,34 @@ class GuestLoop:
                 parameter.detach().zero_()
         self._listener.train()
 
+    def _set_progress(self, progress: Progress) -> None:
+        """Set this rank's iteration and sample counters to those of the replicas at full TP."""
+        from megatron.core.num_microbatches_calculator import update_num_microbatches
 
-def set_progress(progress: Progress) -> None:
-    """Set this rank's iteration and sample counters to those of the replicas at full TP."""
-    from megatron.core.num_microbatches_calculator import update_num_microbatches
-    from megatron.training import get_args
+        vars(counters()).update(progress.counters)
+        library.current().arguments().curr_iteration = progress.curr_iteration
+        update_num_microbatches(counters().consumed_train_samples, consistency_check=False)
 
-    vars(counters()).update(progress.counters)
-    get_args().curr_iteration = progress.curr_iteration
-    update_num_microbatches(counters().consumed_train_samples, consistency_check=False)
+    def _skip_step(self) -> None:
+        self._training.dummy_train_step(self._given["train_data_iterator"])
+
+    def _run_schedule(self, microbatches: int, added_tokens: int) -> Reports:
+        args, given = library.current().arguments(), self._given
+        reports: Reports = self._wrap(self._training.get_forward_backward_func())(
+            forward_step_func=given["forward_step_func"],
+            data_iterator=given["train_data_iterator"],
+            model=given["model"],
+            num_microbatches=microbatches,
+            seq_length=args.seq_length + added_tokens,
+            micro_batch_size=args.micro_batch_size,
+            forward_only=False,
+        )
+        return reports
+
+
+def overrides(args: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments, other than sizes, that replace the script's `args` in a guest."""
+    if args["moe_token_dispatcher_type"] == "flex":
+        # The flex dispatcher has kernels only for some numbers of ranks.
+        return _CHANGED | {"moe_token_dispatcher_type": "alltoall"}
+    return _CHANGED

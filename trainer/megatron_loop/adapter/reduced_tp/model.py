@@ -86,7 +86,12 @@ class PaddedModel:
 
     def resize(self, call: Call) -> Any:
         """Switch to the padded model sizes, once Megatron has derived its defaults."""
-        validated, args = call(), call.arguments["args"]
+        validated = call()
+        self.resize_flags(call.arguments["args"])
+        return validated
+
+    def resize_flags(self, args: Namespace) -> None:
+        """Put the padded sizes into the validated `args`. Raises GuestUnfit."""
         # A job file may have been written for other flags, or for another version of Megatron.
         degrees, why_not_others = degrees_of(args)
         if why := why_no_guests(args) or ("" if self._degree in degrees else why_not_others):
@@ -102,7 +107,6 @@ class PaddedModel:
             "expert_tensor_parallel_num_weight_shards": own.expert_tensor,
         }
         vars(args).update({name: size for name, size in derived.items() if name in args})
-        return validated
 
     def build(self, call: Call) -> None:
         from megatron.core import parallel_state

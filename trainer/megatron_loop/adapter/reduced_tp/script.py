@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
 from everstep.trainer.megatron_loop.adapter.reduced_tp.model import flags_of
 
@@ -54,7 +54,6 @@ def why_not_padded(model: Sequence[Any]) -> str:
 
 def _obstacles(chunk: Any) -> Iterator[str]:
     from megatron.core.models.gpt import GPTModel
-    from megatron.training import get_args
 
     if type(chunk) is not GPTModel:
         yield f"the model is a {type(chunk).__name__}, and everstep can pad only a GPTModel"
@@ -62,7 +61,7 @@ def _obstacles(chunk: Any) -> Iterator[str]:
         mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
         if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
             yield f"{name} is not causal, so its tokens would attend to the padding of a sequence"
-    for flag, size in flags_of(sizes_of(get_args())).items():
+    for flag, size in flags_of(sizes_of(library.current().arguments())).items():
         built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
         if built != size and (size or built):
             yield f"the script builds its model with {flag} {built}, and the flags say {size}"
@@ -105,9 +104,9 @@ class Constants:
 
     def __init__(self, model: Sequence[Any]) -> None:
         from megatron.core.utils import get_model_config
-        from megatron.training import get_args
 
-        self._holders = {"args": vars(get_args()), "config": vars(get_model_config(model[0]))}
+        args = library.current().arguments()
+        self._holders = {"args": vars(args), "config": vars(get_model_config(model[0]))}
         self._first = [
             (holder, name, value)
             for holder, values in self._holders.items()

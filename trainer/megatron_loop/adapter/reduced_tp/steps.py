@@ -65,8 +65,11 @@ class StepsWithGuests:
         self._has_run = False
 
     def train_step(self, call: Call) -> Any:
-        schedule, config = call.arguments["forward_backward_func"], call.arguments["config"]
-        call.arguments["forward_backward_func"] = partial(self._run, schedule, config)
+        from megatron.core.utils import get_model_config
+
+        given = call.arguments
+        config = given.get("config") or get_model_config(given["model"][0])  # Bridge passes none.
+        given["forward_backward_func"] = partial(self._run, given["forward_backward_func"], config)
         result = call()
         if not self._has_run:
             raise GuestUnfit("the script's train_step ignores its forward_backward_func")

@@ -73,11 +73,9 @@ class Progress(NamedTuple):
 
 def progress_at(step: int) -> Progress:
     """Return the iteration and sample counters of this rank, which is about to run `step`."""
-    from megatron.training import get_args
-
     held, names = counters(), (*COUNTERS, "iteration", "resume_iteration")
     counted = {name: int(getattr(held, name)) for name in names if hasattr(held, name)}
-    return Progress(step, counted, getattr(get_args(), "curr_iteration", step))
+    return Progress(step, counted, getattr(library.current().arguments(), "curr_iteration", step))
 
 
 class TrainingState:

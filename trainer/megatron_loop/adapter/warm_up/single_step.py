@@ -8,6 +8,7 @@ from typing import Any, Final, NoReturn
 import torch
 
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.errors import Interrupted
@@ -16,7 +17,6 @@ _FLAGS_OFF: Final = (
     *("moe_use_upcycling", "log_straggler", "run_workload_inspector_server"),
     *("profile", "use_nsys_profiler", "use_pytorch_profiler", "record_memory_history"),
 )
-_BRIDGE_LOGGERS: Final = ("tensorboard_dir", "wandb_project", "mlflow_experiment", "comet_project")
 
 
 class SingleStep:
@@ -31,7 +31,7 @@ class SingleStep:
 
     def validate_bridge(self, call: Call) -> None:
         config = call.arguments["cfg"]
-        vars(config.logger).update(dict.fromkeys(_BRIDGE_LOGGERS))
+        vars(config.logger).update(dict.fromkeys(bridge_config.LOGGERS))
         config.checkpoint.async_save = False
         for section in config.profiling, config.straggler:
             _switch_off(section)
