@@ -171,6 +171,9 @@ def _checks() -> dict[str, Check]:
         "hangs, NCCL error": hangs.nccl_error,
         "Megatron's loop, delayed scaling": megatron_loop.delayed_fp8,
         "Megatron's loop, CUDA graphs": megatron_loop.cuda_graphs,
+        "Megatron's loop, shrinking with graphs": partial(
+            megatron_loop.reduced_tp, has_graphs=True
+        ),
         "Megatron's loop, guest": megatron_loop.reduced_tp,
         "NVLink domain": nvlink.domains,
         "Megatron's loop, spare node": nvlink.spare_node,

@@ -65,7 +65,7 @@ def bfloat16(session: Session) -> Iterator[Row]:
         yield measured("torchrun: time to start, s", report.costs["restart"])
 
 
-def reduced_tp(session: Session) -> Iterator[Row]:
+def reduced_tp(session: Session, has_graphs: bool = False) -> Iterator[Row]:
     """Compare a job that loses a GPU with torchrun, if its replica is dropped and if it is kept."""
     machine = session.machine
     tensor = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
@@ -73,10 +73,15 @@ def reduced_tp(session: Session) -> Iterator[Row]:
         yield needs(launchers.NEEDED)
     elif len(machine.cards) < 2 * tensor:
         yield needs("four GPUs")
+    elif has_graphs and (machine.is_emulated or not launchers.has_engine()):
+        yield needs("real GPUs, and Transformer Engine")
     else:
         flags = f"--hidden-dropout 0 --attention-dropout 0 --tensor-model-parallel-size {tensor}"
         flags += " --sequence-parallel" * launchers.has_engine()
-        report = _verify(session, "reduced-tp", flags, shrinks_from=2 * tensor)
+        flags += f" {CUDA_GRAPHS}" * has_graphs
+        report = _verify(
+            session, "reduced-tp" + "-graphs" * has_graphs, flags, shrinks_from=2 * tensor
+        )
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
         yield from _memory_forecasts(report)
 

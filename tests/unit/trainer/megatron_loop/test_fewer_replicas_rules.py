@@ -113,7 +113,7 @@ def test_a_last_step_without_enough_data_is_not_begun():
 
 USUAL = {
     "dataloader_type": "cyclic",
-    "cuda_graph_impl": "none",
+    "cuda_graph_impl": "transformer_engine",
     "gtp_weight_remat_size": 1,
     "optimizer": "adam",
     "use_distributed_optimizer": True,
@@ -140,7 +140,6 @@ def test_usual_jobs_can_shrink():
         ("sequence_packing_scheduler", "dp_balanced", "--sequence-packing-scheduler"),
         ("use_torch_fsdp2", True, "--use-torch-fsdp2"),
         ("full_validation", True, "--full-validation"),
-        ("cuda_graph_impl", "full_iteration", "--cuda-graph-impl full_iteration"),
         ("expert_gtp_weight_remat_size", 2, "generalized tensor parallelism"),
         ("exp_avg_dtype", "torch.uint8", "--exp-avg-dtype fp8"),
         ("main_params_dtype", "fp16", "--main-params-dtype fp16"),

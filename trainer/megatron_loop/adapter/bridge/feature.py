@@ -84,7 +84,7 @@ BRIDGE_FEWER_REPLICAS: Final = Feature(
     without=NEEDS_ALL_GPUS,
     hooks={
         FullJob: {
-            VALIDATE: FullJob.pin_bucket_size,
+            VALIDATE: FullJob.validate,
             f"{_TRAINING}.config:ConfigContainer.get_data_parallel_size(world_size)": (
                 FullJob.data_parallel_size
             ),

@@ -16,6 +16,7 @@ from typing import Any
 
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -44,14 +45,15 @@ class FullJob:
         call.arguments["world_size"] = self._world_size
         return call()
 
-    def pin_bucket_size(self, call: Call) -> None:
-        """Fix the gradient bucket size at its default for the job's original data-parallel size.
+    def validate(self, call: Call) -> None:
+        """Switch CUDA graphs off, and fix the gradient bucket size at the full job's default.
 
         Megatron's default grows with the number of replicas, and the distributed optimizer can only
         load a checkpoint that has the same buckets.
         """
         call()
         config = call.arguments["cfg"]
+        cuda_graphs.switch_off(config.model)
         ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
         if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
             ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)

@@ -74,8 +74,6 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
             yield f"--logits-{use}-dir keeps logits by replica and microbatch"
     if args.get("dataloader_type") == "external":
         yield "with --dataloader-type external, the script decides which replica gets a sample"
-    if (graphs := args.get("cuda_graph_impl") or "none") != "none":
-        yield f"--cuda-graph-impl {graphs} captures graphs for a fixed sequence of microbatches"
     if max(args.get(f"{kind}gtp_weight_remat_size") or 1 for kind in ("", "expert_")) > 1:
         yield f"generalized tensor parallelism {_SHARDS}"
     if args.get("use_megatron_fsdp") and (args.get("megatron_fsdp_version") or 1) > 1:
@@ -97,12 +95,11 @@ def _obstacles(args: dict[str, Any]) -> Iterator[str]:
 
 def _router_obstacles(balancing: str | list[str]) -> Iterator[str]:
     kinds = [balancing] if isinstance(balancing, str) else balancing
-    # A microbatch's loss has the expert counts of all microbatches that the other replicas run at
-    # the same time. Fewer replicas have not yet run some of those when its gradient is needed.
+    # Fewer replicas have not yet run some of those microbatches when the gradient is needed.
     if "global_aux_loss" in kinds:
         yield (
-            "--moe-router-load-balancing-type global_aux_loss gives different gradients with a "
-            "different number of replicas"
+            "--moe-router-load-balancing-type global_aux_loss needs the expert counts of the "
+            "microbatches that all replicas run at the same time"
         )
     if "quantile_balancing" in kinds:
         yield f"--moe-router-load-balancing-type quantile_balancing {_PADDING}"

@@ -14,6 +14,7 @@ from math import lcm, prod
 from typing import Any, Final
 
 from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import limits as fewer_replicas_limits
 from everstep.trainer.megatron_loop.adapter.mimo.grids import replica_axis
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -60,6 +61,8 @@ class Grids:
         return fewer_replicas_limits.why_not(Namespace(**flags)) or next(self._obstacles(args), "")
 
     def _obstacles(self, args: Namespace) -> Iterator[str]:
+        if cuda_graphs.are_used(args):
+            yield "everstep cannot switch CUDA graphs off in the configs of a MIMO model's modules"
         if not args.calculate_per_token_loss:
             yield "without --calculate-per-token-loss, each module averages over its own replicas"
         for grid in self.all:
