@@ -257,10 +257,11 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
     yield Alert(
         "EverstepSnapshotsRare",
         f"{interval} > {limits.snapshot_interval:g}\n"
-        f"  and {of_job('everstep_snapshot_copies')} > 1\n  unless {over}",
+        f"  and {of_job('everstep_snapshot_copies')} > 1\n"
+        f"  unless {of_job('everstep_snapshot_overhead_limited')} == 1\n  unless {over}",
         "15m",
         "warning",
-        "The network cannot keep up with the snapshots of {{ $labels.job }}",
+        "The network or host memory limits the snapshots of {{ $labels.job }}",
         "A snapshot is taken every {{ $value }} steps, and a failure repeats about as many.",
     )
     yield Alert(

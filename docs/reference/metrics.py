@@ -13,7 +13,7 @@ from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import StoreProbe
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.page import JobFeed, ProcessPage
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotCostEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     DeviceSpeedsEntry,
@@ -54,6 +54,7 @@ RUN: tuple[JournalEntry | StepLine, ...] = (
         "generation": 1, "flops": 1.0, "gpus": 4, "peak_flops": 1.0, "peak_memory_bytes": 1,
     },
     CheckpointEntry(at=3.0, step=0, generation=1, bytes=1),
+    SnapshotCostEntry(at=3.0, generation=1, step=0, buffers=3, overhead=0.01),
     StragglerEntry(at=3.0, device="node0/0", step=0, slowness=2.0, reason=""),
     DeviceSpeedsEntry(at=3.0, step=0, slowest={"node0/0": 2.0}),
     HangEntry(at=3.0, cause="stuck", devices=[], step=1, reason="", workers={}),

@@ -117,9 +117,9 @@ class Attempts:
             plan = self._plans.get(report.generation)
             is_guests = plan is not None and report.member in plan.guest_members
             return is_guests or report.kind is AnomalyKind.WEIGHTS
-        return isinstance(
-            report, CheckpointRefused | GuestsRefused | ScriptRaised | SnapshotInterval
-        )
+        if isinstance(report, SnapshotInterval):
+            return bool(report.why_none)
+        return isinstance(report, CheckpointRefused | GuestsRefused | ScriptRaised)
 
     def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
         """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""

@@ -130,7 +130,7 @@ class JobMetrics:
                 *self._trouble(),
                 *self._spikes(),
                 *self._devices(),
-                *self._snapshots(),
+                *self._snapshots(now),
                 *self._guests(),
                 *self._in_place(),
                 *self._names(),
@@ -358,7 +358,7 @@ class JobMetrics:
         text = "Unix time of the job's latest failure. The label describes the failure."
         yield gauges("last_failure_timestamp_seconds", text, "line", last)
 
-    def _snapshots(self) -> Iterator[Metric]:
+    def _snapshots(self, now: float) -> Iterator[Metric]:
         stats = self._stats
         if copies := stats.plan and stats.plan.snapshot_copies:
             text = (
@@ -368,9 +368,30 @@ class JobMetrics:
             yield gauge("snapshot_copies", text, 0 if stats.why_no_snapshots else copies)
             text = (
                 "Steps between two in-memory snapshots on Megatron's loop. A value above 1 means "
-                "that copying them cannot keep up with training."
+                "that copying them cannot keep up, or that they are spaced out on purpose."
             )
             yield gauge("snapshot_interval_steps", text, stats.snapshot_interval)
+            text = (
+                "Whether megatron.max_snapshot_overhead decides the interval between snapshots (1) "
+                "or not (0)."
+            )
+            is_spaced = stats.snapshot_interval > 1 and stats.snapshot_interval_cause == "overhead"
+            yield gauge("snapshot_overhead_limited", text, int(is_spaced))
+            if stats.line is not None and not stats.why_no_snapshots:
+                text = (
+                    "Seconds since the step of the newest committed snapshot ended, or of a newer "
+                    "checkpoint. Losing a node repeats at most this much training."
+                )
+                yield gauge("snapshot_age_seconds", text, max(0.0, now - stats.line["at"]))
+        if cost := stats.snapshot_cost:
+            text = (
+                "Number of snapshots that each rank keeps in host memory: 3, or 2 if memory is "
+                "short. Each exists on `everstep_snapshot_copies` nodes."
+            )
+            yield gauge("snapshot_buffers", text, cost.buffers)
+            if cost.overhead is not None:
+                text = "Fraction that snapshots add to the step time of the most delayed rank."
+                yield gauge("snapshot_overhead_ratio", text, cost.overhead)
 
     def _guests(self) -> Iterator[Metric]:
         stats = self._stats

@@ -7,7 +7,7 @@ node, its buddy (`elastic.snapshots`). A plan says which snapshot its ranks load
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import astuple
@@ -19,6 +19,9 @@ from everstep.elastic.protocol.updates import Update
 
 NO_NODE = -1
 """The holder of a shard that is on disk, and the writer of a shard that needs none."""
+
+IntervalCause: TypeAlias = Literal["copying", "memory", "overhead"]
+"""What can keep a job from taking a snapshot after every step."""
 
 
 class SnapshotId(NamedTuple):

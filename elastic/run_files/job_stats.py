@@ -19,6 +19,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointGivenUpEntry,
     NoSnapshotsEntry,
+    SnapshotCostEntry,
     SnapshotIntervalEntry,
 )
 from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry, UnknownEntry
@@ -174,6 +175,9 @@ class JobStats:
     """The journal entry of an ongoing wait for data or for a slow callback."""
     snapshot_interval: float = 1.0
     """The number of steps between two snapshots on Megatron's loop."""
+    snapshot_interval_cause: str = "copying"
+    snapshot_cost: SnapshotCostEntry | None = None
+    """What the snapshots of the latest plan cost."""
     why_no_snapshots: str | None = None
     """The reason why the job has taken no snapshots since its last start, if that is the case."""
     script_error: ScriptErrorEntry | None = None
@@ -302,9 +306,11 @@ class JobStats:
             case UserCodeReturnedEntry():
                 self.slow_user_code = None
             case SnapshotIntervalEntry():
-                self.snapshot_interval = entry.steps
+                self.snapshot_interval, self.snapshot_interval_cause = entry.steps, entry.cause
+            case SnapshotCostEntry():
+                self.snapshot_cost, self.why_no_snapshots = entry, None
             case NoSnapshotsEntry():
-                self.why_no_snapshots = entry.reason
+                self.snapshot_cost, self.why_no_snapshots = None, entry.reason
             case ScriptErrorEntry():
                 self.script_error = entry
             case UpdateAppliedEntry():
@@ -395,7 +401,7 @@ class JobStats:
 
     def _adopt(self, plan: PlanEntry) -> None:
         self.plan, self.phase = plan, "rebuilding"
-        self.snapshot_interval, self.waits_until = 1.0, 0.0
+        self.snapshot_interval, self.snapshot_cost, self.waits_until = 1.0, None, 0.0
         self.why_no_guests = plan.why_no_guests or None
         self.replicas = plan.full_replicas or None
         if not self.members:

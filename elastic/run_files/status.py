@@ -90,6 +90,12 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The number of nodes that hold each snapshot on Megatron's loop, or 0 if none are taken."""
     snapshot_interval: float | None = None
     """The number of steps between two snapshots on Megatron's loop."""
+    snapshot_interval_cause: str | None = None
+    """Why that number is above 1: `copying`, `memory` or `overhead`."""
+    snapshot_buffers: int | None = None
+    """The number of snapshots that each rank keeps in host memory, without backups."""
+    snapshot_overhead: float | None = None
+    """The measured fraction that snapshots add to the step time."""
     script_error: str | None = None
     """The latest exception of the script on Megatron's loop."""
     guests: tuple[PlannedGuest, ...] = ()
@@ -183,6 +189,11 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         loop=stats.loop,
         snapshot_copies=copies,
         snapshot_interval=stats.snapshot_interval if copies else None,
+        snapshot_interval_cause=(
+            stats.snapshot_interval_cause if copies and stats.snapshot_interval > 1 else None
+        ),
+        snapshot_buffers=stats.snapshot_cost.buffers if stats.snapshot_cost else None,
+        snapshot_overhead=stats.snapshot_cost.overhead if stats.snapshot_cost else None,
         script_error=f"{when}on {error.member}: {error.error}" if error else None,
         guests=tuple(plan.guests or ()) if plan is not None else (),
         why_no_guests=stats.why_no_guests,

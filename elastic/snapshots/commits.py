@@ -21,6 +21,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 SLOTS = 3
+FEWEST_SLOTS = 2
+"""With a single buffer, a new snapshot would overwrite the only safe one."""
 OLDER_SLOTS = 2
 MOST_SLOTS = SLOTS + OLDER_SLOTS
 
@@ -34,6 +36,8 @@ class Commits:
 
     def __init__(self, older_every: int = 0, first_step: int = 0) -> None:
         self.committed: int | None = None
+        self.most_slots = SLOTS
+        """The number of buffers that fit into host memory, besides those of older snapshots."""
         self._older: dict[int, int] = {}
         self._older_every, self._next_older = older_every, first_step + older_every - 1
         self._keeps_older = older_every > 0
@@ -83,7 +87,7 @@ class Commits:
 
     def take_slot(self, step: int) -> int | None:
         """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None."""
-        if len(self._slots) == SLOTS:
+        if len(self._slots) >= self.most_slots:
             return None
         free = set(range(MOST_SLOTS)).difference(self._slots.values(), self._older.values())
         self._slots[step] = min(free)

@@ -7,12 +7,14 @@ would trigger the OOM killer, so both are checked before allocating.
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from everstep.elastic.snapshots.commits import SLOTS
+from everstep.elastic.snapshots.commits import FEWEST_SLOTS, SLOTS
 
 RESERVE_BYTES = 512 << 20
 """The host memory that snapshots leave free for the job's processes."""
@@ -32,23 +34,58 @@ class Available(NamedTuple):
     remedy: str
 
 
+class Slots(NamedTuple):
+    """The buffers that a rank may use `at_first`, and `later`, after the plan's first commit."""
+
+    at_first: int
+    later: int
+
+
+def slots_for(slot_bytes: int, free: int, held: int = 0) -> Slots:
+    """Return how many snapshots of `slot_bytes` a node has room for, or zeros if too few.
+
+    The snapshots of earlier plans take `held` bytes, which become free only with the first commit.
+    """
+    at_first, later = (min(SLOTS, it // max(1, slot_bytes)) for it in (free, free + held))
+    if at_first < 1 or later < FEWEST_SLOTS:
+        return Slots(0, 0)
+    return Slots(at_first, later)
+
+
+def room(root: Path = Path("/")) -> int:
+    """Return how many more bytes may be allocated for snapshots."""
+    return min((limit.bytes for limit in _limits(root)), default=sys.maxsize) - RESERVE_BYTES
+
+
+def describe_lack(node: int, slot_bytes: int, in_buffers: int, root: Path = Path("/")) -> str:
+    """Return a clause that says why a node has fewer snapshots than usual, and what helps."""
+    least = min(_limits(root))
+    earlier = f" beside {_size(in_buffers)} of earlier snapshots" if in_buffers else ""
+    return (
+        f"node {node} needs {_size(slot_bytes)} of host memory for each of {SLOTS} snapshots (at "
+        f"least {FEWEST_SLOTS}), but has only {_size(max(0, least.bytes - RESERVE_BYTES))} to "
+        f"spare{earlier} ({least.source}); {least.remedy[0].lower()}{least.remedy[1:]}, or use "
+        "more nodes"
+    )
+
+
 def problem(
     bytes_per_rank: int, ranks_here: int, has_buddy: bool, root: Path = Path("/")
 ) -> str | None:
-    """Return why this node lacks the host memory for its snapshots, or None if it has enough.
+    """Return why this node lacks the host memory for even the fewest snapshots, or None.
 
     With `has_buddy`, the node also keeps backups of another node's snapshots, which doubles the
     need. Call this before the agent allocates any snapshot buffer, which would count as used
     memory.
     """
     copies = 2 if has_buddy else 1
-    lack = shortage(bytes_per_rank * ranks_here * SLOTS * copies, root)
+    lack = shortage(bytes_per_rank * ranks_here * FEWEST_SLOTS * copies, root)
     if lack is None:
         return None
     buddy = " x 2 for the copies from another node" if has_buddy else ""
     return (
         f"Snapshots take {_size(bytes_per_rank)} per rank x {ranks_here} ranks on this node x "
-        f"{SLOTS} snapshots per rank{buddy}. {lack}"
+        f"{FEWEST_SLOTS} snapshots per rank{buddy}. {lack}"
     )
 
 
@@ -70,7 +107,9 @@ def _limits(root: Path) -> Iterator[Available]:
     """Yield the available memory under each host or cgroup limit that can be read."""
     with suppress(OSError, KeyError, ValueError):
         kibibytes = _numbers(root / "proc/meminfo")["MemAvailable:"]
-        yield Available(kibibytes << 10, "MemAvailable in /proc/meminfo", _HOST_REMEDY)
+        on_gpus, source = _available_on_gpus(root), "MemAvailable in /proc/meminfo"
+        source += f", without {_size(on_gpus)} of GPU memory" if on_gpus else ""
+        yield Available((kibibytes << 10) - on_gpus, source, _HOST_REMEDY)
     with suppress(OSError, ValueError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
             _, controllers, group = line.split(":", 2)
@@ -78,6 +117,41 @@ def _limits(root: Path) -> Iterator[Available]:
                 yield from _cgroup_limits(root, group, *_CGROUP_V2)
             elif "memory" in controllers.split(","):
                 yield from _cgroup_limits(root, group, *_CGROUP_V1)
+
+
+def _available_on_gpus(root: Path) -> int:
+    """Return the bytes of MemAvailable that are GPU memory, which GH200 and GB200 give to Linux.
+
+    Such memory forms NUMA nodes without CPUs, but so does CXL memory, which snapshots may use.
+    """
+    of_gpus = _numa_nodes_of_gpus(root)
+    if not of_gpus:
+        return 0
+    # A container sees only its own GPUs. The others have nodes of the same size.
+    nodes = dict(_numa_nodes_without_cpus(root))
+    sizes = {nodes[name]["MemTotal"] for name in of_gpus & nodes.keys()}
+    return sum(
+        memory.get(kind, 0) << 10
+        for memory in nodes.values()
+        if memory["MemTotal"] in sizes
+        for kind in ("MemFree", "Active(file)", "Inactive(file)")
+    )
+
+
+def _numa_nodes_of_gpus(root: Path) -> set[str]:
+    numbers = []
+    for status in (root / "proc/driver/nvidia/gpus").glob("*/numa_status"):
+        with suppress(OSError):
+            numbers += re.findall(r"Node:\s*(\d+)", status.read_text())
+    return {f"node{number}" for number in numbers}
+
+
+def _numa_nodes_without_cpus(root: Path) -> Iterator[tuple[str, dict[str, int]]]:
+    for node in (root / "sys/devices/system/node").glob("node[0-9]*"):
+        with suppress(OSError):
+            if not (node / "cpulist").read_text().strip():
+                rows = re.findall(r"(\S+):\s*(\d+)", (node / "meminfo").read_text())
+                yield node.name, {name: int(kibibytes) for name, kibibytes in rows}
 
 
 def _cgroup_limits(

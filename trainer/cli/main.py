@@ -157,7 +157,8 @@ def status(
             "docs/monitoring.md, it has `job`, `loop`, `generation` (the number of the latest "
             "plan), `pods` (why Kubernetes pods have no agent), `slowest_nodes` and "
             "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
-            "`snapshot_interval`, `why_no_snapshots`, `script_error`, `guests` and `why_no_guests` "
+            "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, "
+            "`snapshot_overhead`, `why_no_snapshots`, `script_error`, `guests` and `why_no_guests` "
             "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "
             "`wanted_reason` (after scaling), and `leader` and `standbys` (from etcd).",
         ),

@@ -35,7 +35,7 @@ def update(
             "model.rotary_base, train.seq_length, train.global_batch_size, the settings of the "
             "learning-rate schedule, and the train.stages that have not begun. On Megatron's loop, "
             "you can change script.path, parallel.min_replicas, megatron.damaged_replicas, "
-            "megatron.network_gbps and train.batch_tolerance.",
+            "megatron.max_snapshot_overhead, megatron.network_gbps and train.batch_tolerance.",
         ),
     ] = None,
     file: Annotated[

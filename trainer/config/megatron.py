@@ -154,8 +154,8 @@ class ModuleConfig(Settings):
 class MegatronConfig(Settings):
     """The settings of a job on Megatron's loop (docs/fault-tolerance.md).
 
-    You may set `protection`, `recovery`, `snapshots`, `damaged_replicas` and `network_gbps`.
-    `everstep megatron` derives the others from the script's flags.
+    You may set `protection`, `recovery`, `snapshots`, `max_snapshot_overhead`, `damaged_replicas`
+    and `network_gbps`. `everstep megatron` derives the others from the script's flags.
     """
 
     protection: Literal["auto", "restarts", "trusted"] = "auto"
@@ -172,6 +172,11 @@ class MegatronConfig(Settings):
 
     A planned restart waits up to 8 minutes for that checkpoint. Raise
     health.collective_timeout_seconds if a save takes longer."""
+    max_snapshot_overhead: float | None = Field(default=None, gt=0, lt=1)
+    """Largest fraction that snapshots may add to the step time, such as 0.01 for 1%. The ranks
+    measure what a snapshot costs, and take one only as often as this allows, but at least every 100
+    steps. A failure then repeats the steps since the last one. If null, every step gets a snapshot.
+    """
     damaged_replicas: Literal["auto", "guest", "drop"] = "auto"
     """What happens to a replica that lost a GPU when there is no spare. With `guest`, it keeps
     running on its remaining GPUs, as a guest replica without optimizer state, whenever it can
@@ -234,8 +239,8 @@ class MegatronConfig(Settings):
     job then takes no snapshots, unless megatron.protection is `trusted`."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
     """Low estimate of the size of an in-memory snapshot in bytes, summed over all ranks. everstep
-    uses it to check host memory before the job starts. 0 skips that check, but the ranks still
-    check the exact size before the first step."""
+    uses it to check host memory before a job without `--save` starts. 0 skips that check, but the
+    ranks still check the exact size before the first step."""
     guests: GuestsConfig = Field(default_factory=GuestsConfig)
     """Whether a replica that lost a GPU can keep running on its other GPUs, as a guest replica, and
     the model sizes from which its speed and memory are estimated."""

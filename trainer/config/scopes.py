@@ -177,6 +177,7 @@ _OTHERS: Final = {
     "megatron.protection": Scope(Kind.MEGATRON),
     "megatron.recovery": Scope(Kind.MEGATRON),
     "megatron.snapshots": Scope(Kind.MEGATRON),
+    "megatron.max_snapshot_overhead": Scope(Kind.MEGATRON),
     "megatron.damaged_replicas": Scope(Kind.MEGATRON),
     "megatron.network_gbps": Scope(Kind.MEGATRON),
     "megatron.*": Scope(Kind.RECORDED),

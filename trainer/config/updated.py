@@ -17,6 +17,7 @@ BY_USER: Final = (
     "script.path",
     "parallel.min_replicas",
     "megatron.damaged_replicas",
+    "megatron.max_snapshot_overhead",
     "megatron.network_gbps",
     "train.batch_tolerance",
 )

@@ -133,7 +133,8 @@ def _accelerators(start: Start) -> Iterator[str]:
 def _snapshot_memory(start: Start) -> Iterator[str]:
     config, cluster = start.config, start.config.cluster
     state_bytes = 0 if config.megatron.without_snapshots else config.megatron.state_bytes
-    if start.nodes and state_bytes:
+    # A job with checkpoints can do without snapshots, and its ranks will say so.
+    if start.nodes and state_bytes and not config.checkpoint.is_on:
         ranks = config.parallel.devices
         here = min(ranks, len(start.nodes) * cluster.devices_per_node)
         if problem := host_memory.problem(state_bytes // ranks, here, cluster.nodes > 1):

@@ -79,7 +79,7 @@ class Generation(ABC):
         mark = mark_of(assignment.rank, assignment.plan.generation, LEAVES)
         self._interruption.then(lambda: sys.stdout.write(f"{mark}\n"))
         if assignment.guest or assignment.snapshots.restore is None:
-            # Without a snapshot, the ranks check the host's memory as if they had no buffers yet.
+            # Guests take no snapshots, and loading a checkpoint needs host memory of its own.
             pinned_buffers.release()
         forget_peak_memory()
         is_updated = assignment.snapshots.command is not None

@@ -6,6 +6,7 @@ result in `count`. `elastic.snapshots.commits` describes how they agree on a com
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import ExitStack
@@ -14,20 +15,24 @@ from typing import Any
 from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.snapshots.client import SnapshotWriter
-from everstep.elastic.snapshots.commits import Commits
+from everstep.elastic.snapshots.commits import SLOTS, Commits
+from everstep.elastic.snapshots.pace import Pace
 from everstep.elastic.worker.link import AgentLink
+from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
 from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.assignment import Assignment
-from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.loggers import Loggers
-from everstep.trainer.megatron_loop.snapshot_memory import SnapshotMemory
+from everstep.trainer.megatron_loop.snapshot_cost import SnapshotCost
+from everstep.trainer.megatron_loop.snapshot_memory import HostMemoryShort, SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
+from everstep.trainer.megatron_loop.votes import Votes
+from everstep.trainer.megatron_loop.watch import Watch
 
 NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
-INTERVAL_STEPS = 20
-"""The number of steps over which the interval between snapshots is averaged."""
+COST = "cost "
+"""The start of the word in which a rank says what a snapshot costs it."""
 
 
 class SnapshotSchedule:
@@ -41,23 +46,26 @@ class SnapshotSchedule:
         self,
         assignment: Assignment,
         link: AgentLink,
-        interruption: Interruption,
+        watch: Watch,
+        votes: Votes,
         done: Callable[[], int],
         small_state: Callable[[], SmallState],
         proof: Callable[[], Future[Any] | None],
     ) -> None:
-        self._assignment, self._link, self._interruption = assignment, link, interruption
+        self._assignment, self._link, self._interruption = assignment, link, watch.interruption
+        self._watch = watch
         self._done, self._small_state, self._proof = done, small_state, proof
-        self._memory = SnapshotMemory(assignment)
+        self._memory = SnapshotMemory(assignment, votes, watch.interruption)
         self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
-        self._state: OptimizerState
         self._snapshots: Snapshots | None = None
         self.newest = assignment.plan.resume_step - 1
         """The newest step that was loaded, or of which a snapshot was taken."""
         self._first_to_commit = self.newest + TRIAL_STEPS * bool(assignment.snapshots.trial)
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
-        self._has_snapshot: list[bool] = []
-        self._interval = 1.0
+        self._pace = Pace(assignment.config.megatron.max_snapshot_overhead)
+        self.cost = SnapshotCost()
+        self._votes_on_cost = self._lacks_memory = False
+        self._reported: SnapshotInterval | None = None
         self._why_none = ""
         self._objection = ""
         """The reason for which this rank votes against snapshots."""
@@ -70,7 +78,7 @@ class SnapshotSchedule:
         if why and not self._why_none:
             self._why_none = why
             if reports:
-                self._report(1.0, why)
+                self._report_none(why)
 
     def give_up(self, why: str) -> None:
         """Recover from checkpoints from now on. Any rank may call this alone, and at any time.
@@ -85,20 +93,48 @@ class SnapshotSchedule:
             print(f"WARNING: The snapshots are trusted, although {why.partition('; ')[0]}.")
             return
         self._objection = why
-        self._report(1.0, why)
+        self._report_none(why)
         if self._snapshots is not None:
             self._snapshots.problem = why
 
-    # The start.
+    @property
+    def wants_checkpoint(self) -> bool:
+        """Whether to save now, because no new snapshot will replace the loaded one."""
+        is_first = self._done() == self._assignment.plan.resume_step
+        return self._lacks_memory and is_first and self._assignment.snapshots.restore is not None
 
-    def check_memory(self, state: OptimizerState) -> None:
-        """Raise HostMemoryShort unless the snapshots fit into this node's memory."""
-        if not self._why_none:
-            self._memory.check(state.expected_bytes())
+    # Host memory.
+
+    def _fit_into_memory(self, state: OptimizerState) -> None:
+        at_first, later = self._memory.agree(0 if self._why_none else state.expected_bytes())
+        if self._memory.problem and self._assignment.snapshots.trial:
+            raise HostMemoryShort(f"The snapshots do not fit, because {self._memory.problem}.")
+        self._use_slots(later)
+        if at_first < later:
+            self._commits.most_slots = 1
+
+    def _use_freed_memory(self) -> None:
+        """Add the buffers for which there was no room beside the loaded snapshot."""
+        # The kernel may take longer to free it than a step may last.
+        with self._watch.during(Activity.SAVING):
+            self._use_slots(self._memory.agree_after_release(self._pace.slots))
+        self._pace.restart_window()
+
+    def _use_slots(self, slots: int) -> None:
+        self._commits.most_slots = self._pace.slots = slots or SLOTS
+        if not slots:
+            self._lacks_memory, problem = True, self._memory.problem
+            self.rule_out(problem or "another node lacks host memory", reports=bool(problem))
+            if self._snapshots is not None:
+                self._snapshots.are_on = False
+
+    # The start.
 
     def start(self, state: OptimizerState, loggers: Loggers, resources: ExitStack) -> Snapshots:
         """Return the rank's snapshots of `state`, which end with `resources`."""
-        assignment, self._state = self._assignment, state
+        assignment = self._assignment
+        if not assignment.snapshots.saves_first:
+            self._fit_into_memory(state)
         memory = SnapshotWriter(
             assignment.snapshots,
             assignment.node,
@@ -120,29 +156,47 @@ class SnapshotSchedule:
 
     def take_if_due(self) -> None:
         """Start the snapshot of a step after which training continues, if it gets one."""
-        if self._done() >= self._first_to_commit:
-            self._note_interval(self.take())
+        assert self._snapshots is not None
+        if (step := self._done()) < self._first_to_commit:
+            return
+        if self._snapshots.are_on:
+            has_snapshot = self._pace.is_due(step) and self.take()
+            self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
+        else:
+            self.take()
 
     def take(self) -> bool:
         """Start a snapshot of the newest step, and return False if no buffer is free for it."""
         assert self._snapshots is not None
         step = self._done()
+        if self._commits.most_slots < self._pace.slots and self._commits.committed is not None:
+            self._use_freed_memory()
         slot = self._commits.take_slot(step)
         if slot is not None and self._snapshots.are_on:
-            self._snapshots.take(step, slot, self._small_state(), self._proof())
+            with self.cost.starting():
+                self._snapshots.take(step, slot, self._small_state(), self._proof())
             self.newest = step
         return slot is not None
 
-    def ballot(self) -> list[str]:
-        """Begin a vote, and return what this rank has to say about snapshots in it."""
+    def ballot(self, *, may_delay: bool) -> list[str]:
+        """Begin a vote, and return what this rank has to say about snapshots in it.
+
+        Unless it `may_delay` that, the vote commits the newest complete snapshot.
+        """
         assert self._snapshots is not None
         under_way = self._commits.begin_vote()
         words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
+        if may_delay and self._snapshots.are_on and self._pace.delays_commit(self._done()):
+            words.append(str(self.newest))
+        if self._votes_on_cost and (cost := self.cost.collect()) is not None:
+            # Two digits leave few different words in the vote, however many ranks there are.
+            words.append(f"{COST}{cost:.2g}")
+        self._votes_on_cost = False
         if self._snapshots.are_on and self._snapshots.problem:
-            self._report(1.0, self._snapshots.problem)
+            self._report_none(self._snapshots.problem)
             words.append(NO_SNAPSHOTS)
         if self._snapshots.are_on and self._commits.needs_memory:
-            fits = self._memory.fits_older(self._state.expected_bytes())
+            fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
             words += [NO_OLDER] * (not fits)
         return words
 
@@ -151,8 +205,14 @@ class SnapshotSchedule:
         assert self._snapshots is not None
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
+            self._use_slots(SLOTS)
+        if costs := [float(word.removeprefix(COST)) for word in words if word.startswith(COST)]:
+            self._pace.adopt(max(costs))
         incomplete = [int(word) for word in words if word.isdigit()]
-        return self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
+        committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
+        if self._snapshots.are_on and self._assignment.rank == 0:
+            self._report_pace()
+        return committed
 
     def release(self) -> None:
         """Let the agents free the snapshots that the committed one replaces."""
@@ -160,17 +220,29 @@ class SnapshotSchedule:
         if self._commits.committed is not None:
             self._snapshots.release(self._commits.committed, self._commits.older)
 
-    def _note_interval(self, has_snapshot: bool) -> None:
-        assert self._snapshots is not None
-        self._has_snapshot.append(has_snapshot or not self._snapshots.are_on)
-        if len(self._has_snapshot) < INTERVAL_STEPS:
-            return
-        interval = round(INTERVAL_STEPS / max(1, sum(self._has_snapshot)), 1)
-        if interval != self._interval and self._assignment.rank == 0:
-            self._report(interval)
-        self._has_snapshot, self._interval = [], interval
+    # Reports.
 
-    def _report(self, interval: float, why_none: str = "") -> None:
+    def _report_pace(self) -> None:
+        """Report the interval and the cost with the first commit, and when they have changed."""
+        pace = self._pace
+        if self._commits.committed is None and pace.interval == pace.planned:
+            return
+        origin = self._assignment.plan.generation, self._assignment.spec.member, self._done()
+        report = SnapshotInterval(*origin, pace.interval, "", pace.cause, pace.slots, pace.overhead)
+        if self._reported is None or _differ(self._reported, report):
+            self._reported = report
+            self._link.send(report)
+
+    def _report_none(self, why: str) -> None:
         self._interruption.check()
         spec, generation = self._assignment.spec, self._assignment.plan.generation
-        self._link.send(SnapshotInterval(generation, spec.member, self._done(), interval, why_none))
+        self._link.send(SnapshotInterval(generation, spec.member, self._done(), 1.0, why))
+
+
+def _differ(old: SnapshotInterval, new: SnapshotInterval) -> bool:
+    """Return whether two reports differ by more than noise, which would only fill the journal."""
+    if (old.steps, old.cause, old.buffers) != (new.steps, new.cause, new.buffers):
+        return True
+    if old.overhead is None or new.overhead is None:
+        return old.overhead != new.overhead
+    return not math.isclose(old.overhead, new.overhead, rel_tol=0.2, abs_tol=0.0005)

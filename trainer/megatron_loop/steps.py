@@ -118,7 +118,7 @@ class Steps:
         self._done = assignment.plan.resume_step - 1
         """The newest step that is done."""
         self._schedule = SnapshotSchedule(
-            assignment, link, self._interruption, lambda: self._done, self._small_state, self._proof
+            assignment, link, watch, votes, lambda: self._done, self._small_state, self._proof
         )
         # The link's thread sets these two.
         self._save_request, self._wants_pause = assignment.save_request, False
@@ -178,7 +178,6 @@ class Steps:
         # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
         torch.cuda.synchronize()
         if self._resume is None:
-            self._schedule.check_memory(state.optimizer)
             self._reports.take_over((), {})
         else:
             index = self._resume.load(state)
@@ -284,13 +283,15 @@ class Steps:
         """Make the optimizer step wait for the snapshot copy, whose tensors it changes."""
         assert self._snapshots is not None
         self._watch.show(Activity.OPTIMIZER)
-        self._snapshots.before_update()
+        with self._schedule.cost.waiting():
+            self._snapshots.before_update()
 
     def step_logged(self, step: int, logged: Logged) -> None:
         """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
         self._interruption.check()
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
+        self._schedule.cost.add_step(done.compute_seconds)
         self._check.step_computed(step, self._reports.result_of, self._state)
         if why := self._check.why_no_snapshots:
             self.do_without_snapshots(why)
@@ -365,7 +366,7 @@ class Steps:
                 self.commit_pending()
             self.leave(pauses=True)
             raise Paused
-        self._cast_ballot()
+        self._cast_ballot(may_delay=True)
         self._schedule.take_if_due()
         self._is_between_steps = True
         return False
@@ -434,11 +435,11 @@ class Steps:
             self._reruns.carry_out(*suspect)
         self._reports.receive(news)
 
-    def _cast_ballot(self) -> None:
-        words, request = self._schedule.ballot(), self._save_request
+    def _cast_ballot(self, *, may_delay: bool = False) -> None:
+        words, request = self._schedule.ballot(may_delay=may_delay), self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
-        words += [PAUSE] * self._wants_pause
+        words += [PAUSE] * self._wants_pause + [SAVE] * self._schedule.wants_checkpoint
         self._votes_cast += 1
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",

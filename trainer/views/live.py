@@ -34,6 +34,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointRefusedEntry,
     CheckpointUnreadableEntry,
     NoSnapshotsEntry,
+    SnapshotCostEntry,
     SnapshotDamagedEntry,
     SnapshotIntervalEntry,
     SnapshotNotWrittenEntry,
@@ -123,6 +124,7 @@ from everstep.trainer.views.progress_text import (
     size_asked,
     size_reached,
     snapshots_of,
+    why_snapshots_are_rare,
     with_period,
 )
 from everstep.trainer.views.recoveries_text import what_was_kept
@@ -300,7 +302,7 @@ class _Panel:
     ) -> None:
         self._loop = loop
         self._snapshot_copies: int | None = None
-        self._snapshot_interval = 1.0
+        self._snapshot_interval, self._interval_cause = 1.0, ""
         self._why_no_snapshots: str | None = None
         self._guests: Sequence[PlannedGuest] = ()
         self._title = title
@@ -343,7 +345,9 @@ class _Panel:
             case UpdateAppliedEntry():
                 self._steps = entry.settings.get("train.steps", self._steps)
             case SnapshotIntervalEntry():
-                self._snapshot_interval = entry.steps
+                self._snapshot_interval, self._interval_cause = entry.steps, entry.cause
+            case SnapshotCostEntry():
+                self._why_no_snapshots = None
             case NoSnapshotsEntry():
                 self._why_no_snapshots = entry.reason
             case FailureEntry():
@@ -387,7 +391,10 @@ class _Panel:
         if self._generation:
             rows += [self._grid(columns), Text()]
         snapshots = snapshots_of(
-            self._snapshot_copies, self._snapshot_interval, self._why_no_snapshots
+            self._snapshot_copies,
+            self._snapshot_interval,
+            self._why_no_snapshots,
+            self._interval_cause,
         )
         notes = {
             **delays_of(progress),
@@ -521,7 +528,8 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             source = entry.checkpoint or "the initial state, because there is no checkpoint"
             return f"Training resumes at step {entry.step}, from {source}{where}"
         case SnapshotIntervalEntry() if entry.steps > 1:
-            return f"Copying cannot keep up, so a snapshot is taken every {entry.steps:g} steps"
+            why = why_snapshots_are_rare(entry.cause)
+            return f"A snapshot is taken every {entry.steps:g} steps, {why}"
         case SnapshotIntervalEntry():
             return "A snapshot is taken after every step again"
         case NoSnapshotsEntry():

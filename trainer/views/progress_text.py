@@ -52,7 +52,9 @@ def line_of(found: Progress | None) -> str:
     return "  ".join(f"{name} {value}" for name, value in progress_rows(found).items())
 
 
-def snapshots_of(copies: int | None, interval: float | None, why_none: str | None) -> str:
+def snapshots_of(
+    copies: int | None, interval: float | None, why_none: str | None, cause: str | None
+) -> str:
     """Describe where Megatron's loop keeps its snapshots and how often it takes them.
 
     Returns an empty string if nothing is known about snapshots.
@@ -71,8 +73,17 @@ def snapshots_of(copies: int | None, interval: float | None, why_none: str | Non
         return where
     if interval <= 1:
         return f"after every step, {where}"
-    cause = "the network" if copies > 1 else "copying"
-    return f"only every {interval:g} steps (because {cause} cannot keep up), {where}"
+    why = why_snapshots_are_rare(cause, has_buddy=copies > 1)
+    return f"only every {interval:g} steps ({why}), {where}"
+
+
+def why_snapshots_are_rare(cause: str | None, *, has_buddy: bool = False) -> str:
+    """Return a phrase that says why not every step gets a snapshot."""
+    if cause == "memory":
+        return "because host memory is short"
+    if cause == "overhead":
+        return "because of megatron.max_snapshot_overhead"
+    return f"because {'the network' if has_buddy else 'copying'} cannot keep up"
 
 
 def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[PlannedGuest] = ()) -> str:

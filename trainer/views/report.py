@@ -285,7 +285,10 @@ def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict
         f"<div><dt>{name}</dt><dd>{escape(value)}</dd></div>" for name, value in stats.items()
     )
     snapshots = snapshots_of(
-        status.snapshot_copies, status.snapshot_interval, status.why_no_snapshots
+        status.snapshot_copies,
+        status.snapshot_interval,
+        status.why_no_snapshots,
+        status.snapshot_interval_cause,
     )
     loop = (
         f'<p class="dim">Megatron\'s training loop. Snapshots: {snapshots}.</p>'

@@ -187,7 +187,13 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         if status.why_no_guests:
             yield "no guests", no_guests(status.why_no_guests)
         copies, interval = status.snapshot_copies, status.snapshot_interval
-        yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots)
+        cause = status.snapshot_interval_cause
+        yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots, cause)
+        if copies and status.snapshot_buffers:
+            cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
+            if status.snapshot_overhead is not None:
+                cost += f", and {status.snapshot_overhead:.2%} more time per step"
+            yield "snapshot cost", cost
     elif status.degrees:
         shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
         yield "TP by replica", shown

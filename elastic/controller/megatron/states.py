@@ -36,6 +36,7 @@ from everstep.elastic.planning.megatron.planner import (
 )
 from everstep.elastic.protocol.journal.checkpoints import (
     NoSnapshotsEntry,
+    SnapshotCostEntry,
     SnapshotIntervalEntry,
     SnapshotWrittenEntry,
 )
@@ -44,6 +45,7 @@ from everstep.elastic.protocol.messages import SnapshotInterval
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.snapshots.commits import SLOTS
 
 
 class MegatronStates:
@@ -67,6 +69,11 @@ class MegatronStates:
         """The steps that earlier leaders found to be corrupt."""
         self.snapshots_are_on = True
         """Whether the ranks take snapshots, which is assumed until one reports otherwise."""
+        self._off_in = 0
+        """The latest generation that gave up snapshots. A later one may have the memory again."""
+        self._is_memory_short = False
+        self._interval: tuple[int, float, str] = (0, 1.0, "copying")
+        """The generation, the steps and the cause in the latest report of an interval."""
 
     @property
     def takes_snapshots(self) -> bool:
@@ -92,12 +99,31 @@ class MegatronStates:
         Many ranks report the reason for taking none, but it is logged only once.
         """
         if not report.why_none:
-            return [SnapshotIntervalEntry(step=report.step, steps=report.steps)]
+            return self._record_pace(report) if report.generation > self._off_in else []
+        self._off_in = max(self._off_in, report.generation)
         is_news, self.snapshots_are_on = self.snapshots_are_on, False
         entry = NoSnapshotsEntry(
             generation=report.generation, reason=report.why_none, saves=self._saves.is_on
         )
         return [entry] if is_news else []
+
+    def _record_pace(self, report: SnapshotInterval) -> list[Effect]:
+        generation, step, effects = report.generation, report.step, list[Effect]()
+        before = self._interval if self._interval[0] == generation else (generation, 1.0, "copying")
+        self._interval = generation, report.steps, report.cause
+        if self._interval != before:
+            effects.append(SnapshotIntervalEntry(step=step, steps=report.steps, cause=report.cause))
+        if report.buffers:
+            self.snapshots_are_on, self._is_memory_short = True, report.buffers < SLOTS
+            effects.append(
+                SnapshotCostEntry(
+                    generation=generation,
+                    step=step,
+                    buffers=report.buffers,
+                    overhead=report.overhead,
+                )
+            )
+        return effects
 
     def recall(self, journaled: Journaled) -> None:
         """Restore what earlier leaders knew about corrupt steps and snapshots."""
@@ -107,8 +133,14 @@ class MegatronStates:
         for written in journaled.of(SnapshotWrittenEntry):
             if written.step >= self._rules.first_step:
                 self.writes.written.add(SnapshotId(written.generation, written.step))
-        if any(entry.generation >= min(plans) for entry in journaled.of(NoSnapshotsEntry)):
-            self.snapshots_are_on = False
+        for off in journaled.of(NoSnapshotsEntry):
+            if off.generation >= min(plans):
+                self.snapshots_are_on, self._off_in = False, off.generation
+        for cost in journaled.of(SnapshotCostEntry):
+            if cost.generation > self._off_in:
+                self.snapshots_are_on, self._is_memory_short = True, cost.buffers < SLOTS
+            # The next report is news even if it says that every step has a snapshot.
+            self._interval = cost.generation, 0.0, ""
 
     def loadable(self) -> list[State]:
         """Return all snapshots and checkpoints that new ranks could load."""
@@ -160,6 +192,10 @@ class MegatronStates:
         self, plan: Plan, state: State, *, has_warm_spare: bool
     ) -> tuple[Check | None, State]:
         """Return the check that `plan` needs, and the state to load for it instead of `state`."""
+        restart = self.restart_from(state) if self._is_memory_short else None
+        if restart and restart.fallback and not restart.saves_first:
+            # Keeping both would leave no room for a new one. The fallback has all committed steps.
+            state = next(it for it in self.loadable() if it.snapshot == restart.fallback)
         return self._checks.choose(
             plan, state, self.loadable(), self.committed, has_warm_spare=has_warm_spare
         )

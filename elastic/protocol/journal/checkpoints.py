@@ -121,16 +121,30 @@ class CheckpointUnreadableEntry(
 
 
 class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_interval"):
-    """The interval between in-memory snapshots changed.
-
-    The interval is above one step while the backup copies to other nodes (buddy nodes) cannot keep
-    up.
-    """
+    """The interval between in-memory snapshots changed."""
 
     step: int
     """The step from which the new snapshot interval applies."""
     steps: float
     """The average number of steps between two snapshots."""
+    cause: str = "copying"
+    """Why the interval is above 1: `copying` cannot keep up, host `memory` is short, or
+    megatron.max_snapshot_overhead bounds the `overhead`."""
+
+
+class SnapshotCostEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_cost"):
+    """The ranks of a plan have committed their first snapshot, or its cost has changed."""
+
+    identified_by = ("generation", "step")
+
+    generation: int
+    """The recovery generation of the ranks."""
+    step: int
+    """The step after which they reported the cost."""
+    buffers: int
+    """The number of snapshots that each rank keeps in host memory, without backups."""
+    overhead: float | None
+    """The fraction that snapshots add to the step time, or null until it is measured."""
 
 
 class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshots"):

@@ -13,6 +13,7 @@ from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import StepResult, Verdict
 from everstep.elastic.protocol.session import StepProgress
+from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateChecked
 from everstep.health.heartbeat import Activity, Heartbeat
@@ -255,9 +256,9 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):
     """A report of the average number of `steps` between snapshots, as of `step`.
 
-    The first rank of Megatron's loop sends the report when the interval changes. An interval above
-    1 means that the backup copies to other nodes cannot keep up. If the job takes no snapshots at
-    all, any rank sends the report with the reason in `why_none`.
+    The first rank of Megatron's loop sends it with a plan's first commit, and when the interval
+    or the overhead changes. If the job takes no snapshots at all, any rank sends the report with
+    the reason in `why_none`.
     """
 
     generation: int
@@ -265,6 +266,10 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
     step: int
     steps: float
     why_none: str = ""
+    cause: IntervalCause = "copying"
+    buffers: int = 0
+    """The number of snapshots that each rank has host memory for, or 0 if that is unknown."""
+    overhead: float | None = None
 
 
 class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):

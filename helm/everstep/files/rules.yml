@@ -202,15 +202,15 @@ groups:
       runbook_url: docs/runbook.md#everstepsavesfail
   - alert: EverstepSnapshotsRare
     expr: "max by (cluster, namespace, job) (everstep_snapshot_interval_steps{}) > 1.5\n  and max by (cluster,\
-      \ namespace, job) (everstep_snapshot_copies{}) > 1\n  unless (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"\
-      completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"}[1d]))\
-      \ == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      \ namespace, job) (everstep_snapshot_copies{}) > 1\n  unless max by (cluster, namespace, job) (everstep_snapshot_overhead_limited{})\
+      \ == 1\n  unless (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }) == 1)"
     for: 15m
     labels:
       severity: warning
     annotations:
-      summary: The network cannot keep up with the snapshots of {{ $labels.job }}
+      summary: The network or host memory limits the snapshots of {{ $labels.job }}
       description: A snapshot is taken every {{ $value }} steps, and a failure repeats about as many.
       runbook_url: docs/runbook.md#everstepsnapshotsrare
   - alert: EverstepNotFinite

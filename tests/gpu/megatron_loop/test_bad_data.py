@@ -90,7 +90,6 @@ def fill_host_memory():
     """A patch: rank 1 finds no memory for older snapshots."""
     from everstep.elastic.snapshots import host_memory
 
-    host_memory.problem = lambda *_: None
     host_memory.shortage = lambda _: "It is full." if os.environ.get("RANK") == "1" else None
 
 

@@ -162,6 +162,24 @@ def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
     assert values["everstep_checkpoint_stall_seconds_total"] == 5
 
 
+def test_the_cost_and_the_age_of_snapshots_are_in_status_and_metrics() -> None:
+    when = {"at": 1070.0, "step": FIRST + 3}
+    entries = (
+        *BEGUN,
+        {"event": "snapshot_interval", **when, "steps": 4.0, "cause": "overhead"},
+        {"event": "snapshot_cost", **when, "generation": 1, "buffers": 2, "overhead": 0.009},
+    )
+    assert "every 4 steps (because of megatron.max_snapshot_overhead)" in shown(*entries)
+    assert "4 copies of the state in host memory, and 0.90% more time" in shown(*entries)
+    metrics = JobMetrics("1")
+    for entry in entries:
+        metrics.add(typed(entry))
+    values = {s.name: s.value for each in metrics.collect(1200.0) for s in each.samples}
+    age = 1200 - values["everstep_last_commit_timestamp_seconds"]
+    names = "buffers", "overhead_ratio", "overhead_limited", "age_seconds"
+    assert [values[f"everstep_snapshot_{name}"] for name in names] == [2, 0.009, 1, age]
+
+
 def test_a_job_that_waits_for_gpus_says_so_and_is_not_silent() -> None:
     waits = {"event": "waiting_for_devices", "at": 1090.0, "reason": "1 of 2", "seconds": 3600.0}
     status = job_status(progress_rows(*RECOVERED[: len(BEGUN) + 2], waits), 4000.0)

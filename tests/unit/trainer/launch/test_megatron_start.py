@@ -548,9 +548,10 @@ def test_too_few_gpus_are_refused(job, monkeypatch, gpus, words):
         job.prepare()
 
 
-def test_snapshots_that_cannot_fit_into_host_memory_are_refused(job):
+def test_snapshots_that_cannot_fit_into_host_memory_are_refused_without_save(job):
+    job.settings["checkpoint"] = {}
     with pytest.raises(
-        RunRefused, match=r"x 8 ranks on this node x 3 snapshots .* x 2 .* estimated"
+        RunRefused, match=r"x 8 ranks on this node x 2 snapshots .* x 2 .* estimated"
     ):
         job.prepare(f"megatron.state_bytes={10**15}")
 

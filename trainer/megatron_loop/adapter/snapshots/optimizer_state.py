@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
     is_megatron_fsdp,
     is_sharded_otherwise,
 )
+from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
 from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, divide
 from everstep.trainer.megatron_loop.state_entries import as_tensors, drop_converted, from_tensors
 
@@ -91,6 +92,13 @@ class _Shard:
                 found |= as_tensors(key, value)
         scales = getattr(self.optimizer, "_scales", {}).get(updated, {})
         return found | {SCALE + kind: scale for kind, scale in scales.items()}
+
+    def expected_bytes(self) -> int:
+        """Return the size of the shard's tensors, with those that the first update will create."""
+        present = sum(_local(tensor).nbytes for tensor in self.tensors().values())
+        if self.optimizer is None or self.state.get(self.updated):
+            return present
+        return present + self.size * state_bytes_per_element(self.keeper, self.updated)
 
     def create(self, kind: str, form: Form) -> None:
         """Allocate an optimizer state tensor that would otherwise appear only in the first step."""
@@ -216,10 +224,8 @@ class OptimizerState:
         return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
 
     def expected_bytes(self) -> int:
-        """Estimate the size of this rank's snapshot, assuming Adam's two moments in float32."""
-        moments = sum(2 * 4 * shard.size // shard.copies for shard in self._trained)
-        clipped = sum(s.clipped.nbytes // s.copies for s in self._shards if s.clipped is not None)
-        return moments + clipped + sum(_local(s.weight).nbytes // s.copies for s in self._shards)
+        """Estimate the size of this rank's snapshot, even before the optimizer has any state."""
+        return sum(shard.expected_bytes() // shard.copies for shard in self._shards if shard.size)
 
     @torch.no_grad()
     def load(self, source: Source) -> None:

@@ -351,7 +351,7 @@ def test_a_rank_for_which_all_wait_while_they_start_is_fenced():
 def test_the_journal_says_when_snapshots_become_less_frequent():
     stage = MegatronStage()
     stage.report(0, SnapshotInterval(1, stage.ranks[0], 19, 2.5))
-    assert stage.entries("snapshot_interval") == [{"step": 19, "steps": 2.5}]
+    assert stage.entries("snapshot_interval") == [{"step": 19, "steps": 2.5, "cause": "copying"}]
 
 
 # The end.

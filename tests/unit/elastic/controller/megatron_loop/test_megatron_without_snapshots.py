@@ -19,3 +19,16 @@ def test_a_stop_leaves_all_of_the_grace_period_to_megatrons_save(successors):
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "saved"
+
+
+@pytest.mark.parametrize("successors", [False, True], ids=["one leader", "new leaders"])
+@pytest.mark.parametrize(("buffers", "kept"), [(3, [(1, 6), (1, 4)]), (2, [(1, 4), None])])
+def test_a_job_that_is_short_of_memory_keeps_only_the_safe_snapshot(successors, buffers, kept):
+    stage = MegatronStage(successors=successors)
+    stage.report(0, SnapshotInterval(1, stage.ranks[0], 2, 2.0, buffers=buffers))
+    stage.commit(4)
+    stage.snapshot(6, copied=False)
+    stage.replace(stage.kill(stage.ranks[1].device))
+    stage.answer()
+    stage.wait()
+    assert [stage.plan.snapshots.restore, stage.plan.snapshots.fallback] == kept

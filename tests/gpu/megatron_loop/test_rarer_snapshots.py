@@ -1,0 +1,154 @@
+"""Jobs that take fewer snapshots, because host memory is short or their cost is bounded."""
+
+import json
+import os
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.gpu.megatron_loop import test_bad_data as bad_data
+from tests.gpu.megatron_loop.disturbances import wait_for_growth
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED
+from tests.gpu.megatron_loop.test_what_a_job_leaves import everstep
+from tests.gpu.megatron_loop.test_without_a_spare import FLAGS
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+
+
+def limit_host_memory(snapshots, when_shrunk=0):
+    """A patch: node 0 finds memory for this many snapshots, including those that exist."""
+    from everstep.elastic.snapshots import host_memory
+    from everstep.elastic.snapshots.allocated import allocated
+    from everstep.trainer.megatron_loop.snapshot_memory import SnapshotMemory
+
+    def exchange(memory, size, plain=SnapshotMemory._exchange_sizes):
+        plain(memory, size)
+        if memory._node or not memory._checks:
+            return
+        count = snapshots if memory._assignment.has_all_replicas else when_shrunk
+        total = int(count * memory._slot_bytes) + host_memory.RESERVE_BYTES
+        server = memory._assignment.snapshots.servers[0]
+        host_memory._limits = lambda _: [
+            host_memory.Available(total - sum(allocated(server)), "a test", "Free some")
+        ]
+
+    SnapshotMemory._exchange_sizes = exchange
+
+
+def slow_down_copies():
+    """A patch: the GPU of rank 1 waits long for the copy of each snapshot."""
+    import torch
+
+    from everstep.trainer.megatron_loop.snapshots import Snapshots
+
+    def wait(snapshots, plain=Snapshots.before_update):
+        if snapshots._launched is not None and os.environ["RANK"] == "1":
+            torch.cuda._sleep(200_000_000)
+        plain(snapshots)
+
+    Snapshots.before_update = wait
+
+
+def buffers_by_plan(job):
+    return {entry["generation"]: entry["buffers"] for entry in job.entries("snapshot_cost")}
+
+
+def test_a_job_with_memory_for_four_copies_recovers_from_a_snapshot(stock, tmp_path):
+    flags = SMALL, TUNED, "--train-iters 12"
+    job = run_job(
+        tmp_path,
+        *flags,
+        gpus=1,
+        nodes=2,
+        faults=[kill(6, "backward", 1, heal_at_step=0)],
+        settings=["parallel.min_replicas=2"],
+        patches=[partial(limit_host_memory, 2.4)],
+        transformer_engine=True,
+    )
+    check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
+    assert job.entries("plan")[-1]["state_source"] == "peers"
+    assert [*buffers_by_plan(job).values()] == [2, 2] and not job.entries("no_snapshots")
+    assert "4 copies of the state" in everstep("status", job.run.directory).output
+
+
+@pytest.mark.chaos
+def test_a_job_does_without_snapshots_only_while_it_is_too_small_for_them(tmp_path):
+    flags = FLAGS, SHARDED, "--global-batch-size 8 --train-iters 20 --save saved --save-interval 99"
+    job = run_job(
+        tmp_path,
+        *flags,
+        script=SCRIPT,
+        faults=[kill(6, "backward", 1, heal_at_step=8)],
+        patches=[partial(limit_host_memory, 2.4, 1.6), partial(wait_for_growth, 12)],
+        transformer_engine=True,
+    )
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    first, *_, shrunk, grown = job.entries("plan")
+    assert (shrunk["state_source"], grown["state_source"]) == ("peers", "checkpoint")
+    assert shrunk["lost_steps"] == grown["lost_steps"] == 0
+    assert job.entries("checkpoint")[0]["step"] == shrunk["resume_step"] + 1
+    assert "No snapshots are taken, because node 0 needs" in job.run.output
+    assert buffers_by_plan(job) == {first["generation"]: 2, grown["generation"]: 2}
+    assert "2 copies of the state" in everstep("status", job.run.directory).output
+
+
+@pytest.mark.chaos
+def test_one_slow_rank_spaces_out_all_snapshots_and_a_recovery_is_still_checked(stock, tmp_path):
+    flags = SMALL, TUNED, "--train-iters 44"
+    job = run_job(
+        tmp_path,
+        *flags,
+        faults=[kill(40, "backward", 1, heal_at_step=0)],
+        settings=["parallel.min_replicas=2", "megatron.max_snapshot_overhead=0.01"],
+        patches=[slow_down_copies],
+        transformer_engine=True,
+    )
+    check_same_bits(job, stock(*flags, ranks=2, transformer_engine=True))
+    spaced = job.entries("snapshot_interval")[0]
+    assert spaced["cause"] == "overhead" and spaced["steps"] > 5
+    assert job.entries("plan")[-1]["resume_step"] < 36
+    assert job.entries("recovery_checked")[0]["outcome"] == "verified"
+
+
+@pytest.mark.chaos
+def test_a_spike_between_rare_snapshots_is_rolled_back_from_host_memory(tmp_path):
+    bad_data.write_text(tmp_path, bad_data.GARBAGE)
+    settings = *bad_data.ROLLBACK, "megatron.max_snapshot_overhead=0.0001"
+    job = bad_data.train(tmp_path, "--save-interval 99", gpus=1, settings=settings)
+    check_same_bits(job, bad_data.with_printed_flags(job, ranks=1))
+    assert job.entries("snapshot_interval")[0]["cause"] == "overhead"
+    assert job.entries("plan")[-1]["state_source"] == "peers"
+
+
+def record_sizes():
+    """A patch: the rank writes down the expected and the real size of its snapshots."""
+    from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
+
+    sizes = {}
+
+    def expected(state, plain=OptimizerState.expected_bytes):
+        return sizes.setdefault("expected", plain(state))
+
+    def regions(state, plain=OptimizerState.regions):
+        sizes["real"] = sum(region.values.nbytes for region in plain(state))
+        Path("sizes.json").write_text(json.dumps(sizes))
+        return plain(state)
+
+    OptimizerState.expected_bytes, OptimizerState.regions = expected, regions
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    "flags",
+    [
+        f"{TUNED} --use-precision-aware-optimizer --exp-avg-dtype bf16 --exp-avg-sq-dtype bf16",
+        "--optimizer sgd",
+    ],
+    ids=["bfloat16 moments", "SGD"],
+)
+def test_the_size_of_a_snapshot_is_known_before_the_first_update(tmp_path, flags):
+    job = run_job(tmp_path, SMALL, flags, gpus=1, patches=[record_sizes], transformer_engine=True)
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    sizes = json.loads((tmp_path / "sizes.json").read_text())
+    assert sizes["expected"] == pytest.approx(sizes["real"], rel=0.01)
