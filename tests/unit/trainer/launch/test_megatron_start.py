@@ -549,7 +549,7 @@ def test_too_few_gpus_are_refused(job, monkeypatch, gpus, words):
 
 
 def test_snapshots_that_cannot_fit_into_host_memory_are_refused_without_save(job):
-    job.settings["checkpoint"] = {}
+    job.settings["checkpoint"] = {"every_seconds": None}
     with pytest.raises(
         RunRefused, match=r"x 8 ranks on this node x 2 snapshots .* x 2 .* estimated"
     ):
