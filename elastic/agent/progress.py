@@ -11,6 +11,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
+from everstep.elastic.agent.thinning import thinned
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -99,8 +100,8 @@ class PendingProgress:
         """Remove and return all pending reports as one message, or None if there are none."""
         if self.is_empty:
             return None
-        reports, self._reports, self._stall_is_reported = tuple(self._reports), [], True
-        statuses = tuple(self._statuses.values())
+        reports, self._reports, self._stall_is_reported = thinned(self._reports), [], True
+        statuses = thinned(self._statuses.values())
         return NodeProgress(
             self._node, reports, statuses, self._stall, self.throttle_reasons.by_device()
         )

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from everstep.elastic.protocol import compression
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -91,6 +92,8 @@ _COMPRESSED = b"\x78"
 COMPRESS_BYTES = 16_384
 """The size above which values in the store are compressed. etcd accepts 1.5 MB, and a complete plan
 for 80,000 workers has 4 MB."""
+COMPRESS_PROGRESS_BYTES = 768
+"""The same for `NodeProgress`, which exceeds this with a step of four ranks."""
 
 
 def token_key(job: str) -> str:
@@ -197,6 +200,8 @@ def node_of_agent(job: str, key: str) -> int | None:
 def encode(message: StoreMessage) -> bytes:
     """Encode a message as MessagePack, which unlike JSON can represent a non-finite loss."""
     value = msgspec.msgpack.encode(message)
+    if isinstance(message, NodeProgress) and len(value) > COMPRESS_PROGRESS_BYTES:
+        return compression.compress(value)
     return zlib.compress(value, level=1) if len(value) > COMPRESS_BYTES else value
 
 
@@ -210,4 +215,6 @@ def decode(job: str, key: str, value: bytes) -> StoreMessage | None:
         return None
     if value[:1] == _COMPRESSED:
         value = zlib.decompress(value)
+    elif value[:1] == compression.MARK:
+        value = compression.decompress(value)
     return _DECODER.decode(value)

@@ -242,7 +242,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     guests_refused: GuestsRefused | None = None
     checked: RecoveryChecked | None = None
     memory: MemoryReading | None = None
-    """On Megatron's loop, the latest reading of the worker's GPU memory."""
+    """On Megatron's loop, the latest reading of the worker's GPU, if it is the node's fullest."""
     in_place_failed: InPlaceFailed | None = None
 
 

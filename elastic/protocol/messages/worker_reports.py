@@ -187,7 +187,7 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
     """Whether the step counts as committed because its checkpoint is complete, which the worker has
     yet to report with `Finalized`."""
     peak_memory_bytes: int | None = None
-    """The rank's peak allocated GPU memory, or None on a CPU."""
+    """The rank's peak allocated GPU memory, or None on a CPU. Its agent may send the node's."""
     memory: MemoryReading | None = None
     """On Megatron's loop, a reading of the rank's GPU, in the few steps that take one."""
 
