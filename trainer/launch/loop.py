@@ -55,6 +55,10 @@ class Loop(ABC, Generic[Found]):
     def gpu_problems(self, present: int, *, is_short: bool) -> Iterator[str]:
         """Yield why `present` GPUs will not do. `is_short` means some, but too few."""
 
+    def store_connections(self) -> int:
+        """Return the most connections that one process serves while the ranks meet or train."""
+        return self.config.cluster.devices + self.config.cluster.nodes
+
     @abstractmethod
     def url_problem(self, url: str) -> str | None:
         """Return why checkpoints cannot be saved at a URL, or None if they can."""

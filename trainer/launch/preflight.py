@@ -219,14 +219,16 @@ def _descriptors(start: Start) -> Iterator[str]:
     # Measured in runs of 4 to 12 workers: an agent holds 4 files for each of its workers, and a
     # worker that uses gloo holds up to 3 for each other worker.
     peers = cluster.devices if workers and count_accelerators() == 0 else 0
-    needed = 40 + max(4 * workers, 3 * peers, cluster.nodes)
+    # Any node with workers may come to serve the store in which all ranks meet.
+    clients = loop_of(start.config).store_connections() if workers else 0
+    needed = 40 + max(4 * workers + clients, 3 * peers, cluster.nodes)
     usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = MOST_DESCRIPTORS if most == resource.RLIM_INFINITY else most
     if allowed < needed:
         yield (
             f"A process of this job needs about {needed:,} open files, but the limit is "
-            f"{allowed:,}. Raise the hard limit (ulimit -Hn {needed}, as root), or use fewer "
-            "devices."
+            f"{allowed:,}. Raise the hard limit (ulimit -Hn {needed}, as root, or LimitNOFILE "
+            "in the systemd unit of slurmd or containerd), or use fewer devices."
         )
     elif usual != resource.RLIM_INFINITY:
         wanted = max(usual, needed, min(allowed, MOST_DESCRIPTORS))

@@ -54,6 +54,11 @@ class MegatronLoop(Loop[MegatronStart]):
                 "options."
             )
 
+    def store_connections(self) -> int:
+        """Count those of rank 0's TCPStore: each rank has one for torch, votes and guests."""
+        each = 1 if self.config.megatron.why_no_hooks else 3
+        return each * self.config.cluster.devices
+
     def url_problem(self, url: str) -> str | None:
         """Refuse every URL."""
         return "This is a URL, but everstep needs the checkpoints in a directory that all nodes see"

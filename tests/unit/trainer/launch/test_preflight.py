@@ -17,6 +17,7 @@ from everstep.trainer.config.file import load
 from everstep.trainer.launch import preflight
 from everstep.trainer.launch.preflight import Start, count_accelerators, missing
 from everstep.trainer.launch.process_role import LOOPBACK
+from everstep.trainer.operations.simulation_scenario import on_megatron
 
 ENGINE = "model.transformer_impl=transformer_engine"
 
@@ -149,8 +150,21 @@ def test_the_limit_of_open_files_is_raised_or_refused(
         assert limits.pop() == (raised, hard)
     monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (32, 48))
     (problem,) = missing(job(tmp_path / "run"))
-    assert "needs about 72 open files, but the limit is 48. Raise the hard limit" in problem
+    assert "needs about 82 open files, but the limit is 48. Raise the hard limit" in problem
     assert limits == []
+
+
+def test_open_files_must_suffice_for_every_connection_to_rank_0(
+    gpus: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    gpus(8)
+    monkeypatch.setattr(preflight.resource, "getrlimit", lambda _kind: (1024, 4096))
+    monkeypatch.setattr(preflight.resource, "setrlimit", lambda _kind, _both: None)
+    config = on_megatron(load(DEMO.with_name("llama-3.1-405b.yaml")))
+    (problem,) = preflight._descriptors(Start(config, (), tmp_path, range(1)))
+    assert "needs about 24,648 open files, but the limit is 4,096" in problem
+    controller = Start(config, (), tmp_path, range(0))
+    assert not list(preflight._descriptors(controller))
 
 
 def test_directories_that_cannot_be_used_are_named(
