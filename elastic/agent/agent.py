@@ -308,6 +308,7 @@ class _Life:
             spec.rack,
             spec.host_name,
         )
+        self._processes.rendezvous = self.machine.record.rendezvous
         lease = await store.lease(spec.health.lease_seconds)
         try:
             own = agent_key(spec.job, spec.node)

@@ -64,6 +64,8 @@ class WorkerSpec:
     """Whether the device has failed before, and must pass all burn-in checks."""
     token: str = field(default="", repr=False)
     """The job's token, which authenticates the worker at the agents' ports."""
+    rendezvous: str = ""
+    """The host:port of the rendezvous store of the worker's own agent."""
 
 
 WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
@@ -138,6 +140,8 @@ class NodeProcesses:
         call: Callable[..., None],
     ) -> None:
         self._spec = spec
+        self.rendezvous = ""
+        """The address of the agent's rendezvous store, once that listens."""
         self.faults = list(spec.faults)
         self._spawner = spawner
         self._deliver = deliver
@@ -181,6 +185,7 @@ class NodeProcesses:
             faults=tuple(fault for fault in self.faults if fault.id in faults),
             clock=spec.clock,
             started_at=spec.started_at,
+            rendezvous=self.rendezvous,
             payload=spec.payload,
             error_file=error_file(log),
             thorough=thorough,

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -50,6 +51,9 @@ class Await(msgspec.Struct, frozen=True, tag="Await"):
     """A request for a key's value, which is answered once the key exists."""
 
     key: str
+    source: str = ""
+    """The host:port of another agent's store that will have the key. This store then fetches the
+    value once for all of its clients, so the value must never change."""
 
 
 class Has(msgspec.Struct, frozen=True, tag="Has"):
@@ -86,12 +90,13 @@ class RendezvousServer(MessageServer[Request]):
         self._values: dict[str, bytes] = {}
         self._written: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._generations: dict[str, _Generation] = {}
+        self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         super().__init__(token, Request, MOST_BYTES, self._serve)
 
     async def _serve(self, request: Request, reader: asyncio.StreamReader) -> Value:
         self._note_use(request.key, reader)
         if isinstance(request, Await):
-            await self._until_written(request.key, reader)
+            await self._until_written(request, reader)
         return Value(self._answer(request))
 
     def _note_use(self, key: str, reader: asyncio.StreamReader) -> None:
@@ -110,21 +115,29 @@ class RendezvousServer(MessageServer[Request]):
                 self._values.pop(key, None)
                 self._written.pop(key, None)
 
-    async def _until_written(self, key: str, reader: asyncio.StreamReader) -> None:
-        """Wait until `key` exists. Raises ConnectionError if the client disconnects first."""
-        if key in self._values:
+    async def _until_written(self, request: Await, reader: asyncio.StreamReader) -> None:
+        """Wait until a key exists. Raises ConnectionError if the client or source is gone first."""
+        if request.key in self._values:
             return
-        written = asyncio.create_task(self._written[key].wait())
+        arrival = self._fetch(request) if request.source else self._written[request.key].wait()
+        written = asyncio.create_task(arrival)
         # A waiting client sends nothing, so this read returns only if the client disconnects.
         hung_up = asyncio.create_task(reader.read(1))
         try:
             await asyncio.wait([written, hung_up], return_when=asyncio.FIRST_COMPLETED)
             if not written.done():
                 raise ConnectionError("the client disconnected")
+            written.result()
         finally:
             written.cancel()
             hung_up.cancel()
             await asyncio.gather(written, hung_up, return_exceptions=True)
+
+    async def _fetch(self, request: Await) -> None:
+        async with self._fetching.setdefault(request.key, asyncio.Lock()):
+            if request.key not in self._values:
+                answer = await self._ask_peer(request.source, Await(request.key))
+                self._write(request.key, msgspec.msgpack.decode(answer, type=Value).value)
 
     def _answer(self, request: Request) -> bytes:
         match request:

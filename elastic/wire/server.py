@@ -22,12 +22,12 @@ import logging
 import socket
 import struct
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password
+from everstep.elastic.wire.signatures import SIGNATURE_BYTES, check_password, password_of
 
 HEADER = struct.Struct(">I")
 
@@ -75,6 +75,18 @@ class MessageServer(Generic[Request]):
         for task in self._connections:
             task.cancel()
         await asyncio.gather(*self._connections, return_exceptions=True)
+
+    async def _ask_peer(self, address: str, request: msgspec.Struct) -> bytes:
+        """Return the response of the same server on another node. Raises ConnectionError."""
+        host, _, port = address.rpartition(":")
+        try:
+            reader, writer = await asyncio.open_connection(host, int(port))
+            with closing(writer):
+                writer.write(frame(password_of(self._token)))
+                writer.write(frame(msgspec.msgpack.encode(request)))
+                return await _receive(reader, self._most_bytes)
+        except (OSError, EOFError) as error:
+            raise ConnectionError(f"{address} did not answer: {error}") from error
 
     async def _serve_client(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter

@@ -141,7 +141,7 @@ class Restarts:
     ) -> None:
         self.stage = Stage.ABSENT
         self.needs_store = False
-        """Whether the TCPStore of the last rank must live on, if that was a rank 0."""
+        """Whether the TCPStore of the last rank must live on, if it had one."""
         self.pause_seconds = health.pause_timeout_seconds * 2 / 3
         """The time for finishing a step. An evaluation may outlast the controller's patience."""
         self._member, self._may_stay = member, may_stay

@@ -75,6 +75,14 @@ class Assignment:
         return [member for replica in replicas for _, member in self.plan.rows[replica]]
 
     @cached_property
+    def ranks_on_node(self) -> list[int]:
+        """The ranks of this rank's world that share its node, by their numbers in that world."""
+        plan, node = self.plan, self.node
+        places = (place for place, member in plan.placement if member.device.node == node)
+        own = (place for place in places if plan.guest_of(place.replica) == self.guest)
+        return sorted(map(plan.rank_in_world, own))
+
+    @cached_property
     def replica_groups(self) -> list[tuple[int, ...]]:
         """The groups of replicas that share experts or sequences, with the guests last."""
         full, size = self.plan.full_tp_replicas, self.config.megatron.replicas_together

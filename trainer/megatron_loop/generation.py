@@ -40,7 +40,6 @@ from everstep.trainer.megatron_loop.guest_reruns import GuestReruns
 from everstep.trainer.megatron_loop.signed_store import SignedStore
 from everstep.trainer.megatron_loop.soundness import Soundness
 from everstep.trainer.megatron_loop.steps import Steps
-from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.megatron_loop.worlds import World
 from everstep.trainer.process.gpu_metrics import forget_peak_memory
@@ -139,9 +138,7 @@ class _InFullReplica(Generation):
         hooks.attach(Phases(assignment.spec.token))
         if assignment.rank == 0:
             hooks.attach(BatchRecorder(assignment))
-        votes = Votes(
-            self._world.store, assignment.rank, assignment.world_size, soundness.of_launched_work
-        )
+        votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
 
@@ -183,8 +180,7 @@ class _InGuest(Generation):
         assignment, store = self._assignment, self._world.store_for_guests()
         rendezvous, replicas = self._meet_guests(store), divide_global_batch(assignment)
         soundness = Soundness(assignment, store, self._interruption)
-        rank, size = assignment.plan.rank_in_world(assignment.place), len(assignment.world)
-        votes = Votes(self._world.store, rank, size, soundness.of_launched_work)
+        votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
         self._guest = GuestRank(

@@ -28,7 +28,7 @@ class Tampered(dist.DistStoreError):
 
     def __init__(self, name: str) -> None:
         super().__init__(
-            f"A process without the job's token has changed {name!r} in rank 0's TCPStore. "
+            f"A process without the job's token has changed {name!r} in the job's TCPStore. "
             "Close the job's ports to other hosts with a firewall."
         )
 

@@ -2,7 +2,7 @@
 
 The worker carries out the decisions of `elastic.worker.restarts`. It has no threads and never
 initializes CUDA, so it can fork. It keeps a *standby* process ready, which becomes the next rank
-unless the last one has stayed. Other children serve the TCPStore of a rank 0, and check an update
+unless the last one has stayed. Other children serve a TCPStore (`worlds`), and check an update
 of the job's command.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
@@ -74,7 +74,7 @@ from everstep.trainer.megatron_loop.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.stand_in import StandIn
 from everstep.trainer.megatron_loop.standby import Standby
 from everstep.trainer.megatron_loop.update_checker import UpdateChecker
-from everstep.trainer.megatron_loop.worlds import host_store
+from everstep.trainer.megatron_loop.worlds import host_store, hosts_store
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import snapshot
@@ -340,7 +340,7 @@ class Supervisor:
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 
     def _host_store(self, assignment: Assignment) -> None:
-        if assignment.plan.rank_in_world(assignment.place) == 0:
+        if hosts_store(assignment):
             self._store = Child(partial(host_store, assignment), self._connections)
 
     def _end_store(self) -> None:
@@ -352,7 +352,7 @@ class Supervisor:
     def _check_store(self) -> None:
         """Report the end of the TCPStore, for which starting ranks would wait forever."""
         if self._store is not None and self._store.has_ended:
-            why = f"rank 0's TCPStore: {describe_exit(self._store.join())}"
+            why = f"its TCPStore: {describe_exit(self._store.join())}"
             self._store = None
             self._send(ConnectionLost(self._assignment.plan.generation, self._spec.member, why))
 

@@ -76,11 +76,16 @@ def store_key(assignment: Assignment, *, of_full_replicas: bool = False) -> str:
     return f"{assignment.plan.generation}/" + (f"guest {guest.replicas[0]}" if guest else "master")
 
 
-def store_address(assignment: Assignment, key: str) -> str:
-    """Wait for the address of a TCPStore. Raises RendezvousLost."""
-    agent, token = assignment.plan.rendezvous, assignment.spec.token
+def store_address(assignment: Assignment, key: str, *, is_local: bool = False) -> str:
+    """Wait for the address of a TCPStore. Raises RendezvousLost.
+
+    Ranks ask their own agent, which fetches it once from the plan's unless the store `is_local`.
+    """
+    agent, token = assignment.spec.rendezvous, assignment.spec.token
+    request = Await(key, "" if is_local else assignment.plan.rendezvous)
     try:
         with closing(MessageConnection(agent, token, FOREVER.total_seconds())) as connection:
-            return msgspec.msgpack.decode(connection.ask(Await(key)), type=Value).value.decode()
+            return msgspec.msgpack.decode(connection.ask(request), type=Value).value.decode()
     except OSError as error:
-        raise RendezvousLost(f"Cannot reach the rendezvous store at {agent}: {error}") from error
+        where = request.source or agent
+        raise RendezvousLost(f"Cannot reach the rendezvous store at {where}: {error}") from error

@@ -115,7 +115,7 @@ class Teardown:
             for thread in comparisons:
                 thread.join()
             # The rank may still wait for the address of its TCPStore, or open another connection.
-            self._groups.connections.add_server(self._assignment.plan.rendezvous)
+            self._groups.connections.add_server(self._assignment.spec.rendezvous)
             while not self._is_drained.wait(LAUNCH_SECONDS):
                 self._groups.connections.shut_down()
 

@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
-from torch.distributed import TCPStore
+from torch.distributed import DistNetworkError, TCPStore
 
 from everstep.trainer.megatron_loop.errors import is_lost_peer
 from everstep.trainer.megatron_loop.signed_store import SignedStore, Tampered
-from everstep.trainer.megatron_loop.votes import Result, Votes
+from everstep.trainer.megatron_loop.votes import Node, Result, Votes
 from everstep.trainer.megatron_loop.worlds import serve_store
 
 HOST, TOKEN = "127.0.0.1", "of the job"
@@ -71,6 +71,32 @@ def test_a_tree_of_small_groups_unites_all_ballots_and_leaves_no_keys(server, mo
         keys.add(server.num_keys())
     assert len(keys) == 1
     assert len(SignedStore(server, TOKEN, 1).get_all(f"c/3/{size}/0/ballots")) == 3
+
+
+def voters_on(nodes, connections, stores):
+    """The votes of ranks whose nodes are `nodes`. `stores` has each node's server."""
+    for rank, (number, connection) in enumerate(zip(nodes, connections, strict=True)):
+        local = SignedStore(connect(stores[number]), TOKEN, 1)
+        node = Node(local, nodes.count(number), number, len(stores))
+        yield Votes(SignedStore(connection, TOKEN, 1), rank, len(nodes), node=node)
+
+
+def test_each_node_casts_one_ballot_for_its_ranks_and_leaves_no_keys(server):
+    nodes, stores = [0, 0, 3, 1, 3, 2, 3, 1], [server, *(serve_store(HOST) for _ in range(3))]
+    connections, keys = [Mock(wraps=connect(server)) for _ in nodes], set()
+    ranks = list(voters_on(nodes, connections, stores))
+    for name in "abc":
+        cast = [each.cast(name, [str(n)], str(n).encode, 8 - n) for n, each in enumerate(ranks)]
+        assert {vote.result() for vote in cast} == {Result(frozenset("01234567"), b"7", 8)}
+        keys.add(tuple(store.num_keys() for store in stores))
+    assert len(keys) == 1
+    assert sum(each.append.call_count for each in connections) == 3 * len(stores)
+
+
+def test_all_ranks_of_a_node_learn_that_the_store_of_rank_0_is_gone(server):
+    gone = Mock(**{"append.side_effect": DistNetworkError("Broken pipe")})
+    cast = [votes.cast("vote") for votes in voters_on([1, 1, 1], [gone] * 3, [None, server])]
+    assert all(is_lost_peer(vote.exception(timeout=30)) for vote in cast)
 
 
 def test_keys_written_ahead_without_the_token_change_no_vote(server):
