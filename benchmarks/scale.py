@@ -2,7 +2,10 @@
 
     python -m benchmarks.scale
 
-No process or store is started. The real controller and planner receive the messages that the agents
+First, a job on Megatron's loop runs on loopback, with the real leader, etcd and votes, and with
+synthetic nodes (`benchmarks.lib.loopback`). `--only loopback` stops after that.
+
+The rest starts no process. The real controller and planner receive the messages that the agents
 would write, and all messages pass through the store's encoding. Seconds are the leader's CPU
 seconds. Bytes count only values, and not etcd's keys. Each failure takes one GPU of a different
 replica, and earlier failures are not repaired. The tables show medians, with the ratio to the
@@ -30,6 +33,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.loopback import job as loopback
 from benchmarks.lib.shapes import atom_counts, tensor_specs
 from benchmarks.uneven import SHAPE
 from everstep.elastic.agent.progress import fresh_status, updated_status
@@ -157,8 +161,17 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, nargs="+", default=NODES)
     parser.add_argument("--step-seconds", type=float, default=10.0)
     parser.add_argument("--broken", type=int, nargs="+", default=BROKEN, metavar="W")
+    parser.add_argument("--loopback-nodes", type=int, default=loopback.MOST_NODES, metavar="N")
+    parser.add_argument("--only", choices=("loopback", "planning"))
     options = parser.parse_args()
     collect_garbage_rarely()
+    if options.only != "planning":
+        loopback.measure(options.loopback_nodes)
+    if options.only != "loopback":
+        _measure_planning(options)
+
+
+def _measure_planning(options: argparse.Namespace) -> None:
     failures: list[Failure] = []
     calms: list[Calm] = []
     for nodes in options.nodes:
