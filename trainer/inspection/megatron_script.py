@@ -35,7 +35,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_pl
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
-from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.snapshots import audit, delayed_scaling
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
 from everstep.trainer.megatron_loop.adapter.steps import skips
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
@@ -79,6 +79,7 @@ def _read(script: Script, notes: list[str]) -> Flags:
         raise NoHooks(f"{why}; use megatron-core 0.19 or newer for a MIMO model")
     notes += features.check()
     args = of_language_model(args, grids)
+    notes += delayed_scaling.checkpoint_warnings(args)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
     settings = {

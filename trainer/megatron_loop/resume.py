@@ -132,7 +132,7 @@ class Resume:
         # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
         torch.cuda.synchronize()
         self._state.load(self._saved.values, self._saved.tensors)
-        self._state.optimizer.load(self._restore)
+        self._state.load_weights(self._restore, self._saved.tensors)
         self._of_host_state = self._host_checksums()
 
     def _load_own_state(self) -> None:

@@ -8,7 +8,7 @@ Each rank reads the elements that it owns from the shards of the ranks that save
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 import torch
@@ -54,6 +54,16 @@ class Region(NamedTuple):
     form: Form
     start: int
     values: Tensor
+
+
+class Source(Protocol):
+    """A snapshot that is being loaded."""
+
+    def forms(self, parameter: str) -> dict[str, Form]:
+        """Return the dtype and layout of each of a parameter's tensors in the snapshot."""
+
+    def read(self, regions: Sequence[Region]) -> None:
+        """Copy weights and optimizer state from the snapshot into the tensor slices `regions`."""
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):

@@ -105,7 +105,7 @@ def fused_amax_and_scale_update_after_reduction(reduced, histories, scales, algo
 
 @kernel
 def compute_amax(x, amax):
-    store(amax, _amax(x))
+    store(amax, amax_of(x))
 
 
 @kernel
@@ -124,7 +124,7 @@ def fp8_block_scaling_compute_partial_amax(shard, amax, height, width, start, bl
 @kernel
 def fp8_block_scaling_partial_cast(shard, out, scales, height, width, start, block, dtype):
     scale = _spread(scales, block, (height, width)).flatten()[start : start + shard.numel()]
-    store(out, _cast(shard.flatten(), scale, dtype))
+    store(out, cast(shard.flatten(), scale, dtype))
 
 
 def is_fp8(tensor):
@@ -201,7 +201,7 @@ def _allocate(tensor, quantizer, shape, device):
 
 
 def _cast_whole(rows, quantizer, out):
-    amax = _amax(rows)
+    amax = amax_of(rows)
     if _recipe(quantizer) == DELAYED:
         scale = quantizer.scale
         if quantizer.amax.numel():
@@ -211,7 +211,7 @@ def _cast_whole(rows, quantizer, out):
             group = quantizer._canonicalized_amax_reduction_group()
             torch.distributed.all_reduce(amax, torch.distributed.ReduceOp.MAX, group)
         scale = _current_scale(amax, quantizer)
-    data = _cast(rows, scale, quantizer.dtype)
+    data = cast(rows, scale, quantizer.dtype)
     store(out._scale_inv, scale.reciprocal())
     for target, value in (out._data, data), (out._transpose, data.T):
         if target is not None:
@@ -224,11 +224,11 @@ def _cast_blocks(matrix, quantizer, data, inverses):
         return
     height = BLOCK if quantizer.block_scaling_dim == 2 else 1
     scales = _current_scale(_block_amax(matrix, height), quantizer)
-    store(data, _cast(matrix, _spread(scales, height, matrix.shape), quantizer.dtype))
+    store(data, cast(matrix, _spread(scales, height, matrix.shape), quantizer.dtype))
     _store_padded(inverses, (scales.T if height == 1 else scales).reciprocal())
 
 
-def _cast(x, scale, dtype):
+def cast(x, scale, dtype):
     """CUDA's cast saturates, where torch's may overflow."""
     scaled = (x.float() * scale).clamp(-_largest(dtype), _largest(dtype))
     return scaled.to(torch_dtype(dtype)).view(torch.uint8)
@@ -256,7 +256,7 @@ def _magnitudes(x):
     return x.float().abs().nan_to_num(0.0, math.inf)
 
 
-def _amax(x):
+def amax_of(x):
     return _magnitudes(x).amax().view(1) if x.numel() else x.new_zeros(1, dtype=torch.float32)
 
 

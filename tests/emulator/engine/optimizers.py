@@ -5,6 +5,7 @@ Each takes parallel lists of tensors and a flag on the GPU that says whether a v
 
 import torch
 
+from tests.emulator.engine import fp8
 from tests.emulator.engine.kernel import kernel, store, wide
 
 
@@ -38,6 +39,19 @@ def multi_tensor_adam(_chunk_size, _overflow, lists, *settings):
         new = _adam(grad, master[0] if master else param, mean, square, *settings)
         for target, value in _targets(new, mean, square, param, *master):
             store(target, value)
+
+
+@kernel
+def multi_tensor_adam_fp8(_chunk_size, _overflow, lists, *settings):
+    """The parameters are FP8 bytes with delayed scaling."""
+    *settings, dtype = settings
+    for grad, data, mean, square, master, scale, amax, inverse_scale in _zip(lists):
+        new = _adam(grad, master, mean, square, *settings)
+        for target, value in _targets(new, mean, square, master):
+            store(target, value)
+        store(data, fp8.cast(master, scale, dtype))
+        store(amax, torch.maximum(amax, fp8.amax_of(master)))
+        store(inverse_scale, scale.reciprocal())
 
 
 @kernel

@@ -19,6 +19,10 @@ FILES = {
         class Tracker:
             total = 0
         TRACKER = Tracker()
+        class State:
+            __slots__ = "buffers", "depth", "group"
+        STATE = State()
+        STATE.buffers, STATE.depth = {}, 0
         def loss(): return 1
         def fused(x): return x.sin() + len(x)
         @cache
@@ -95,6 +99,15 @@ def run_twice(folder, script):
         return child.connection.recv()
     finally:
         child.join()
+
+
+def test_a_global_with_slots_is_reset(tmp_path):
+    script = """
+        state = modelopt.STATE
+        assert (state.buffers, state.depth, hasattr(state, "group")) == ({}, 0, False)
+        state.buffers["amax"] = state.depth = state.group = 1
+    """
+    assert not run_twice(tmp_path, script)
 
 
 def test_globals_are_reset_and_what_an_import_registered_stays(tmp_path):

@@ -29,7 +29,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.owners import (
     homes_of,
     package_of,
 )
-from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT, Items, Names
+from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT, Items, Names, Slots
 
 _DEEPEST: Final = 4
 """The levels of objects and containers below a global that are reset with it."""
@@ -170,7 +170,7 @@ class Modules:
                 else:
                     self._registries.append(Items(value))
 
-    def _record_state(self, path: str, owner: type | dict[Any, Any], depth: int) -> None:
+    def _record_state(self, path: str, owner: type | dict[Any, Any] | Slots, depth: int) -> None:
         self._reset.append(names := Names(path, owner))
         for name, value in names.saved.items() if depth else ():
             if not (type(name) is str and name.startswith("__")):
@@ -203,6 +203,8 @@ class Modules:
                 self._record_state(
                     path, value if issubclass(kind, dict) else globals_of(value), depth
                 )
+                if slots := Slots(value):
+                    self._record_state(path, slots, depth)
 
     def _record_hidden_state(self, path: str, function: FunctionType) -> None:
         """Record a function's mutable defaults, and the flag by which a decorator runs it once."""

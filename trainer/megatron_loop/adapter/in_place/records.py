@@ -3,12 +3,45 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
+from contextlib import suppress
 from operator import is_
+from types import MemberDescriptorType
 from typing import Any, Final
 
 ABSENT: Final = object()
 """The value of a name that does not exist."""
+
+
+class Slots(MutableMapping[str, Any]):
+    """The attributes in an object's `__slots__`, where Transformer Engine has its FP8 state."""
+
+    def __init__(self, owner: object) -> None:
+        self._owner = owner
+        self._slots = {
+            name: slot
+            for kind in type(owner).__mro__
+            if "__slots__" in vars(kind)
+            for name, slot in vars(kind).items()
+            if type(slot) is MemberDescriptorType
+        }
+
+    def __getitem__(self, name: str) -> Any:
+        with suppress(AttributeError):
+            return self._slots[name].__get__(self._owner)
+        raise KeyError(name)
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self._slots[name].__set__(self._owner, value)
+
+    def __delitem__(self, name: str) -> None:
+        self._slots[name].__delete__(self._owner)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self._slots if name in self)
+
+    def __len__(self) -> int:
+        return sum(name in self for name in self._slots)
 
 
 class Names:
@@ -16,15 +49,16 @@ class Names:
 
     __slots__ = ("_keys", "_owner", "_values", "path", "saved")
 
-    def __init__(self, path: str, owner: type | dict[Any, Any]) -> None:
+    def __init__(self, path: str, owner: type | dict[Any, Any] | Slots) -> None:
         self.path, self._owner = path, owner
-        # A subclass of dict may do anything when it is read.
-        self._keys: Collection[Any] = (
-            vars(owner).keys() if isinstance(owner, type) else dict.keys(owner)
-        )
-        self._values: Collection[Any] = (
-            vars(owner).values() if isinstance(owner, type) else dict.values(owner)
-        )
+        self._keys: Collection[Any]
+        self._values: Collection[Any]
+        if isinstance(owner, dict):
+            # A subclass of dict may do anything when it is read.
+            self._keys, self._values = dict.keys(owner), dict.values(owner)
+        else:
+            entries = vars(owner) if isinstance(owner, type) else owner
+            self._keys, self._values = entries.keys(), entries.values()
         self.saved = self._read()
 
     def changes(self) -> dict[Any, Any]:
@@ -96,7 +130,7 @@ def _are_same(live: Collection[Any], saved: Collection[Any]) -> bool:
         return False
 
 
-def _assign(entries: dict[Any, Any], name: Any, value: object) -> None:
+def _assign(entries: MutableMapping[Any, Any], name: Any, value: object) -> None:
     if value is ABSENT:
         entries.pop(name, None)
     else:

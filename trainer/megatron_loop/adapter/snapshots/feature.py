@@ -19,6 +19,7 @@ SNAPSHOTS: Final = Feature(
         },
     },
     uses=(
+        "megatron.core.fp8_utils:get_fp8_context",
         *in_module(
             "megatron.core.num_microbatches_calculator",
             "get_current_global_batch_size",

@@ -26,7 +26,4 @@ def why_no_snapshots(args: Namespace) -> str:
             "everstep cannot locate the shards of --use-custom-fsdp; use --use-megatron-fsdp, "
             "which replaces it from megatron-core 0.14 on"
         )
-    for state in "exp_avg", "exp_avg_sq":
-        if str(flags.get(f"{state}_dtype")) in ("fp8", "torch.uint8"):
-            return f"--{state.replace('_', '-')}-dtype fp8 keeps optimizer state in FP8 tensors"
     return ""

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -23,8 +23,9 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
     is_megatron_fsdp,
     is_sharded_otherwise,
 )
+from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
 from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
-from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, divide
+from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, Source, divide
 from everstep.trainer.megatron_loop.state_entries import as_tensors, drop_converted, from_tensors
 
 OFFLOADED = "offloaded weight"
@@ -33,16 +34,6 @@ SCALE = "scale of "
 IS_RELOADED = "everstep_is_reloaded"
 """The attribute that marks the frozen parameters that a rank loads from a checkpoint whenever it
 starts."""
-
-
-class Source(Protocol):
-    """A snapshot that is being loaded."""
-
-    def forms(self, parameter: str) -> dict[str, Form]:
-        """Return the dtype and layout of each of a parameter's tensors in the snapshot."""
-
-    def read(self, regions: Sequence[Region]) -> None:
-        """Copy weights and optimizer state from the snapshot into the tensor slices `regions`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +71,7 @@ class _Shard:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return this shard's weight and optimizer state tensors, by name."""
-        found = {WEIGHT: self.weight}
+        found = fp8_tensors.parts(WEIGHT, self.weight) or {WEIGHT: self.weight}
         if self.optimizer is None:
             return found
         if self.clipped is not None:
@@ -89,7 +80,7 @@ class _Shard:
             found[OFFLOADED] = updated
         for key, value in self.state.get(updated, {}).items():
             if value is not updated:
-                found |= as_tensors(key, value)
+                found |= fp8_tensors.parts(key, value) or as_tensors(key, value)
         scales = getattr(self.optimizer, "_scales", {}).get(updated, {})
         return found | {SCALE + kind: scale for kind, scale in scales.items()}
 
@@ -231,10 +222,13 @@ class OptimizerState:
     def load(self, source: Source) -> None:
         """Restore this rank's state, and then the model's weights. All ranks must call this."""
         self.find_again()
+        in_fp8 = (it for it in self._shards if it.size and fp8_tensors.parts(WEIGHT, it.weight))
+        source = fp8_tensors.WithFp8Weights(source, {it.name: it.weight for it in in_fp8})
         shards = [shard for shard in self._shards if shard.size]
         for shard in self._trained:
             drop_converted(shard.state.get(shard.updated, {}) if shard.size else {})
         for shard in shards:
+            fp8_tensors.create_moments(shard.keeper, shard.updated, source.forms(shard.name))
             present = shard.tensors()
             for kind, form in source.forms(shard.name).items():
                 if kind not in present and shard.optimizer is not None:

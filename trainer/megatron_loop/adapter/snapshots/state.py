@@ -25,7 +25,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
 )
 from everstep.trainer.megatron_loop.adapter.mimo import state as mimo_state
 from everstep.trainer.megatron_loop.adapter.reruns.machine import load_spike_history, spike_history
-from everstep.trainer.megatron_loop.adapter.snapshots import additions, audit
+from everstep.trainer.megatron_loop.adapter.snapshots import additions, audit, delayed_scaling
 from everstep.trainer.megatron_loop.adapter.snapshots.additions import PLAIN, Addition
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
@@ -39,6 +39,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
 )
 from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
 from everstep.trainer.megatron_loop.restore import SnapshotMismatch
+from everstep.trainer.megatron_loop.snapshot_layout import Source
 
 COUNTERS = (
     "consumed_train_samples",
@@ -50,7 +51,6 @@ COUNTERS = (
 them in a TrainState."""
 MAX_LOGITS = "current_max_attn_logits"
 """The attribute that --qk-clip reads. It is None between steps, unless an evaluation has set it."""
-FP8_TENSORS = ("scale", "amax_history")
 TRACKERS = ("_growth_tracker", "_hysteresis_tracker")
 """The counters of a loss scaler. Its other attributes are settings, which `everstep update` may
 change."""
@@ -241,7 +241,7 @@ class TrainingState:
         } | {
             f"the extra state of {name}": module.get_extra_state()
             for name, module in modules.items()
-            if not any(_delayed_scaling(module))
+            if not delayed_scaling.is_used_by(module)
         }
 
     def load(self, values: dict[str, Any], tensors: dict[str, Tensor]) -> None:
@@ -264,7 +264,13 @@ class TrainingState:
             with additions.trusting_extra_state():
                 self._modules[name].set_extra_state(copy.deepcopy(extra))
         self._load_tensors(tensors)
+        delayed_scaling.register(self._modules.values())
         load_spike_history(*values["spikes"])
+
+    def load_weights(self, source: Source, small: Collection[str]) -> None:
+        """Restore the weights and the optimizer, after `load` has restored the `small` tensors."""
+        with delayed_scaling.casting_as_before(self._modules, small):
+            self.optimizer.load(source)
 
     def load_random_states(self) -> None:
         """Restore the random states. Call this last, as building data loaders may draw numbers."""
@@ -305,9 +311,7 @@ class TrainingState:
                     yield f"{name}.{key}", (module._buffers, key)
             if MAX_LOGITS in vars(module):
                 yield f"{name}.{MAX_LOGITS}", (vars(module), MAX_LOGITS)
-            for direction, scaling in _delayed_scaling(module):
-                for key in FP8_TENSORS:
-                    yield f"{name} {direction} {key}", (vars(scaling), key)
+            yield from delayed_scaling.places(name, module)
         for number, scaler in enumerate(self._scalers):
             yield f"loss scale {number}", (vars(scaler), "_scale")
         for number, group in enumerate(self._groups):
@@ -318,7 +322,7 @@ class TrainingState:
         for name, module in self._modules.items():
             if type(module).get_extra_state is nn.Module.get_extra_state:
                 continue
-            if any(_delayed_scaling(module)):
+            if delayed_scaling.is_used_by(module):
                 # This call waits for the GPU, so it is made once. `tensors` has the changing parts.
                 if name not in self._fp8_recipes:
                     self._fp8_recipes[name] = module.get_extra_state()
@@ -360,6 +364,9 @@ class TrainingState:
     def _load_tensors(self, saved: dict[str, Tensor]) -> None:
         places = dict(self._find_tensors())
         for name, tensor in saved.items():
+            if name not in places and name.endswith(delayed_scaling.OF_WEIGHT):
+                # An update has turned --fp8-param-gather off.
+                continue
             if name not in places and name.startswith("chunk "):
                 # The module registers this buffer in its first forward pass.
                 module, _, key = name.rpartition(".")
@@ -434,14 +441,6 @@ def _shapes_of(model: list[Any]) -> str:
     elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
     optimizer = library.current().arguments().optimizer
     return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]}, {optimizer})"
-
-
-def _delayed_scaling(module: nn.Module) -> Iterator[tuple[str, Any]]:
-    """Yield a Transformer Engine module's FP8 scaling states that depend on earlier steps."""
-    for direction in "scaling_fwd", "scaling_bwd":
-        scaling = vars(module).get("fp8_meta", {}).get(direction)
-        if hasattr(scaling, "amax_history"):
-            yield direction, scaling
 
 
 def _steps(groups: list[dict[str, Any]]) -> Iterator[int]:
