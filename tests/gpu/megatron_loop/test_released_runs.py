@@ -41,3 +41,18 @@ def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored,
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
         torch.testing.assert_close(ours.optimizer_state, theirs.optimizer_state, atol=1e-5, rtol=0)
+
+
+@pytest.mark.chaos
+def test_a_snapshot_with_dequantized_fp8_weights_resumes(stock, tmp_path):
+    release = Path(__file__).parents[2] / "released/1b928f8"
+    folder = shutil.copytree(release / "megatron_fp8", tmp_path / "release")
+    flags = (folder / "focal.args").read_text()
+    options = {"script": release / "megatron_loop/pretrain_focal.py", "transformer_engine": True}
+
+    job = run_job(folder, flags, **options)
+
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert job.entries("plan")[-1]["resume_step"] == 5
+    losses = [line["loss"] for line in job.run.steps if line["step"] >= 5]
+    assert losses == pytest.approx(stock(flags, ranks=2, **options).losses[5:], abs=1e-3)
