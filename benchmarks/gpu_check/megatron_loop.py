@@ -41,13 +41,13 @@ RARER_STATE = {
     "precision-aware optimizer": f"{PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype fp16",
     "CPU offload": f"{PRECISION_AWARE} --optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d",
     "FP8 parameter gather": f"{DELAYED_FP8} --fp8-param-gather",
+    "precision-aware FP8 weights": f"{DELAYED_FP8} --fp8-param-gather {PRECISION_AWARE}",
     "FP8 moments": f"{PRECISION_AWARE} --exp-avg-dtype fp8 --exp-avg-sq-dtype fp8",
     "FSDP": """--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads_params
         --ckpt-format fsdp_dtensor --megatron-fsdp-main-grads-dtype fp32""",
     "Muon": "--optimizer muon",
 }
-"""Flags of jobs that store their state in unusual ways. The job with FP8 moments takes no
-snapshots."""
+"""Flags of jobs that store their state in unusual ways."""
 
 
 def bfloat16(session: Session) -> Iterator[Row]:
@@ -169,7 +169,7 @@ def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> R
     if not shrinks_from:
         options.append(f"--set=parallel.min_replicas={gpus}")
     if flags in RARER_STATE.values():
-        # These test the snapshots, and six more jobs would not fit into the time limit.
+        # These test the snapshots, and more jobs would not fit into the time limit.
         options.append("--set=megatron.recovery=restart")
     saves = f"--save {folder}/saved --load {folder}/saved --save-interval 100"
     training = f"--deterministic-mode --train-iters 1000 {saves}"

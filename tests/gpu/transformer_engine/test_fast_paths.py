@@ -76,7 +76,7 @@ def test_the_engine_computes_windows_with_their_own_rope(family):
 
 
 def watch_engine(folder):
-    """A patch. The emulator has no FP8, so a copy in bfloat16 stands in for a layer's cached FP8
+    """A patch. To count the casts, a copy in bfloat16 stands in for a layer's cached FP8
     weight. Each worker notes its steps, casts and the kernels of its attention in `folder`."""
 
     def note(*event):

@@ -82,7 +82,7 @@ def check_amax_group(job):
     group = model.slot.group
     # The second is how the loss function of a script calls the model.
     for context in (nullcontext, lambda: alone(group)):
-        # The emulator has no FP8 arithmetic, so the layers compute in bfloat16.
+        # Only the group matters, so the layers compute in bfloat16.
         with patch("transformer_engine.pytorch.fp8_autocast") as autocast, context():
             assert losses_of(model).isfinite().all()
         assert autocast.call_args.kwargs["fp8_group"] is group
