@@ -13,8 +13,10 @@ import msgspec
 from benchmarks.gpu_check.session import Row, Session, Verdict, measured, needs, promise
 from benchmarks.lib.common import EVERSTEP, BenchmarkError, command
 from benchmarks.lib.megatron_jobs import launchers
+from everstep.elastic.protocol.journal.checkpoints import SnapshotCostEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.snapshots.pace import WINDOW_STEPS
 from everstep.trainer.verify.report import Report, Result, Trial
 from everstep.trainer.verify.table import TITLES
 
@@ -63,6 +65,15 @@ def bfloat16(session: Session) -> Iterator[Row]:
     if report.costs:
         yield measured("torchrun: step time, ms", 1e3 * report.costs["step"])
         yield measured("torchrun: time to start, s", report.costs["restart"])
+    yield from _snapshot_overhead(Path(report.run_dir, "kill", "run"))
+
+
+def _snapshot_overhead(run_dir: Path) -> Iterator[Row]:
+    """Yield the ranks' own measurement, to compare with the step time relative to torchrun."""
+    for entry in read_journal(run_dir):
+        if isinstance(entry, SnapshotCostEntry) and entry.overhead is not None:
+            yield measured("snapshot overhead in everstep status, %", 100 * entry.overhead)
+            return
 
 
 def reduced_tp(session: Session, has_graphs: bool = False) -> Iterator[Row]:
@@ -168,6 +179,9 @@ def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> R
     options = [f"--run-dir={folder}", "--set=health.burn_in='off'"]
     if not shrinks_from:
         options.append(f"--set=parallel.min_replicas={gpus}")
+    if not (flags or machine.is_emulated):
+        # The ranks must have measured the snapshots' cost before the kill.
+        options.append(f"--steps={WINDOW_STEPS + 10}")
     if flags in RARER_STATE.values():
         # These test the snapshots, and more jobs would not fit into the time limit.
         options.append("--set=megatron.recovery=restart")
