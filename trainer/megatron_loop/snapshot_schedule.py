@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from everstep.elastic.protocol.messages import SnapshotInterval
@@ -27,6 +27,7 @@ from everstep.trainer.megatron_loop.loggers import Loggers
 from everstep.trainer.megatron_loop.snapshot_cost import SnapshotCost
 from everstep.trainer.megatron_loop.snapshot_memory import HostMemoryShort, SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
+from everstep.trainer.megatron_loop.state_entries import StateUnsupported
 from everstep.trainer.megatron_loop.votes import Votes
 from everstep.trainer.megatron_loop.watch import Watch
 
@@ -106,7 +107,11 @@ class SnapshotSchedule:
     # Host memory.
 
     def _fit_into_memory(self, state: OptimizerState) -> None:
-        at_first, later = self._memory.agree(0 if self._why_none else state.expected_bytes())
+        size = 0
+        # A checkpoint may have brought such state, which the first snapshot will report.
+        with suppress(StateUnsupported):
+            size = 0 if self._why_none else state.expected_bytes()
+        at_first, later = self._memory.agree(size)
         if self._memory.problem and self._assignment.snapshots.trial:
             raise HostMemoryShort(f"The snapshots do not fit, because {self._memory.problem}.")
         self._use_slots(later)
