@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.trainer.megatron_loop.snapshot_layout import Entry, Form, Index, Region
+from everstep.trainer.megatron_loop.snapshot_layout import ALIGNMENT, Entry, Form, Index, Region
 
-BATCH_BYTES = 256 << 20
+BATCH_BYTES = 32 << 20
 """The number of bytes that are read into host memory at a time."""
 
 
@@ -45,7 +45,7 @@ class Restore:
     """The loader of the snapshot in `reader`, for `rank` in a world of `world_size` ranks.
 
     It opens the snapshot shards of the nearest ranks first, and stops when it has found all state.
-    With the distributed optimizer and an unchanged world size, a rank opens only its own shard.
+    If the world size is unchanged, a rank normally opens only its own shard (`broadcasts`).
     """
 
     def __init__(self, reader: Reader, rank: int, world_size: int) -> None:
@@ -105,13 +105,25 @@ class Restore:
         for region in regions:
             for rank, piece in self._segments_of(region):
                 pieces[rank].append(piece)
-        for rank, some in pieces.items():
-            for batch in _batches(some):
-                landed = [torch.empty(piece.into.nbytes, dtype=torch.uint8) for piece in batch]
-                views = (memoryview(buffer.numpy()) for buffer in landed)  # type: ignore[arg-type]
-                self._reader.read(rank, [(p.offset, v) for p, v in zip(batch, views, strict=True)])
-                for piece, buffer in zip(batch, landed, strict=True):
-                    piece.into.copy_(buffer.view(piece.into.dtype))
+        batches = [(rank, batch) for rank, some in pieces.items() for batch in _batches(some)]
+        size = max((sum(_padded(it.into) for it in batch) for _, batch in batches), default=0)
+        # New pages would cost more than the transfer, so all batches pass through one buffer.
+        has_gpu = any(region.values.is_cuda for region in regions)
+        buffer = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=has_gpu)
+        for rank, batch in batches:
+            self._read_batch(rank, batch, buffer)
+            if has_gpu:
+                torch.cuda.current_stream().synchronize()
+
+    def _read_batch(self, rank: int, batch: Sequence[_Segment], buffer: Tensor) -> None:
+        landed, ranges, start, memory = [], [], 0, buffer.numpy().data
+        for offset, into in batch:
+            landed.append(buffer[start : start + into.nbytes].view(into.dtype))
+            ranges.append((offset, memory[start : start + into.nbytes]))
+            start += _padded(into)
+        self._reader.read(rank, ranges)
+        for piece, values in zip(batch, landed, strict=True):
+            piece.into.copy_(values, non_blocking=True)
 
     def _nearest_first(self) -> Iterator[Index]:
         for number in range(self._reader.world_size):
@@ -151,6 +163,10 @@ class Restore:
         self._indexes[rank] = index
         for entry in msgspec.msgpack.decode(index.entries, type=list[Entry]):
             self._entries[entry.parameter].append((rank, entry))
+
+
+def _padded(tensor: Tensor) -> int:
+    return -(-tensor.nbytes // ALIGNMENT) * ALIGNMENT
 
 
 def _batches(pieces: Sequence[_Segment]) -> Iterator[list[_Segment]]:

@@ -70,7 +70,7 @@ def _place(name: str, module: Any) -> tuple[str, Owners, Owners]:
 
     def owners(replicas: str, *kinds: str) -> Owners:
         group = getattr(groups, replicas, None)
-        return Owners(_ranks(name, groups, *kinds), get_pg_rank(group), get_pg_size(group))
+        return Owners(_ranks(name, groups, *kinds), get_pg_rank(group), get_pg_size(group), group)
 
     position = _ranks(name, groups, "pp", "tp", "cp", "ep", "expt_tp")
     return position, owners("dp_cp", "pp", "tp"), owners("expt_dp", "pp", "ep", "expt_tp")

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed import ProcessGroup
 from torch.distributed.tensor import DTensor
 
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
@@ -25,6 +26,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
 )
 from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
 from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
+from everstep.trainer.megatron_loop.broadcasts import Part, broadcast, gather_parts
 from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, Source, divide
 from everstep.trainer.megatron_loop.state_entries import as_tensors, drop_converted, from_tensors
 
@@ -48,6 +50,12 @@ class Owners:
     name: str
     rank: int = 0
     size: int = 1
+    group: ProcessGroup | None = None
+
+    def sharing(self, weight: Tensor, copies: int) -> ProcessGroup | None:
+        """Return the group, if each of its ranks has one of the `copies` of a plain tensor."""
+        is_plain = type(weight) in (Tensor, torch.nn.Parameter)
+        return self.group if is_plain and copies == self.size > 1 else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +76,8 @@ class _Shard:
     clipped: Tensor | None = None
     """The shard's elements of the model weight, with --qk-clip. That flag scales the model's
     weights separately from their master weights, so the two are rounded differently."""
+    group: ProcessGroup | None = None
+    """The ranks that hold the copies, if they can load them by broadcasts."""
 
     def tensors(self) -> dict[str, Tensor]:
         """Return this shard's weight and optimizer state tensors, by name."""
@@ -90,6 +100,14 @@ class _Shard:
         if self.optimizer is None or self.state.get(self.updated):
             return present
         return present + self.size * state_bytes_per_element(self.keeper, self.updated)
+
+    def complete(self, forms: dict[str, Form]) -> None:
+        """Allocate those of a snapshot's tensors that the optimizer does not have yet."""
+        fp8_tensors.create_moments(self.keeper, self.updated, forms)
+        present = self.tensors()
+        for kind, form in forms.items():
+            if kind not in present and self.optimizer is not None:
+                self.create(kind, form)
 
     def create(self, kind: str, form: Form) -> None:
         """Allocate an optimizer state tensor that would otherwise appear only in the first step."""
@@ -199,15 +217,17 @@ class OptimizerState:
 
         If several ranks hold the same elements, each saves a different part of them.
         """
+        return [region for shard, own in self._own_parts() for region in shard.regions(own)]
+
+    def _own_parts(self) -> list[tuple[_Shard, range]]:
         alike: defaultdict[tuple[int, int], list[_Shard]] = defaultdict(list)
         for shard in self._shards:
             alike[shard.copy, shard.copies].append(shard)
         return [
-            region
+            (shard, own)
             for place, shards in alike.items()
             for shard, own in zip(shards, divide([s.size for s in shards], *place), strict=True)
             if own
-            for region in shard.regions(own)
         ]
 
     def weights(self) -> Iterator[tuple[str, Tensor]]:
@@ -224,16 +244,9 @@ class OptimizerState:
         self.find_again()
         in_fp8 = (it for it in self._shards if it.size and fp8_tensors.parts(WEIGHT, it.weight))
         source = fp8_tensors.WithFp8Weights(source, {it.name: it.weight for it in in_fp8})
-        shards = [shard for shard in self._shards if shard.size]
         for shard in self._trained:
             drop_converted(shard.state.get(shard.updated, {}) if shard.size else {})
-        for shard in shards:
-            fp8_tensors.create_moments(shard.keeper, shard.updated, source.forms(shard.name))
-            present = shard.tensors()
-            for kind, form in source.forms(shard.name).items():
-                if kind not in present and shard.optimizer is not None:
-                    shard.create(kind, form)
-        source.read([region for shard in shards for region in shard.regions(range(shard.size))])
+        self._read(source)
         for shard in self._trained:
             from_tensors(shard.state.get(shard.updated, {}))
         if self._optimizer is None:
@@ -244,9 +257,29 @@ class OptimizerState:
                 leaf.optimizer._sync_sub_optimizers_state_to_hdo()
         _rebuild_weights(self._chunks, self._optimizer)
         if _clipped_parameters(self._chunks):
-            regions = (region for shard in shards for region in shard.regions(range(shard.size)))
-            source.read([region for region in regions if region.kind == CLIPPED])
+            self._read(source, only=CLIPPED)
             _gather_weights(self._chunks, self._optimizer)
+
+    def _read(self, source: Source, only: str = "") -> None:
+        """Fill all of this rank's tensors, or `only` the existing ones of one kind."""
+
+        def regions(shard: _Shard, elements: range, forms: dict[str, Form]) -> list[Region]:
+            if not only:
+                shard.complete(forms)
+            return [region for region in shard.regions(elements) if only in ("", region.kind)]
+
+        shared = {shard.name: shard for shard in self._shards if shard.group is not None}
+        own = [(it, range(it.size)) for it in self._shards if it.size and it.group is None]
+        own += [(it, elements) for it, elements in self._own_parts() if it.group is not None]
+        source.read([r for it, part in own for r in regions(it, part, source.forms(it.name))])
+        for group in dict.fromkeys(it.group for it in self._shards if it.group is not None):
+            parts = [
+                Part(shard.name, elements.start, elements.stop, source.forms(shard.name))
+                for shard, elements in own
+                if shard.group is group
+            ]
+            for rank, (name, start, stop, forms) in gather_parts(parts, group):
+                broadcast(regions(shared[name], range(start, stop), forms), rank, group)
 
 
 def leaves(optimizer: Any) -> Iterator[Any]:
@@ -301,14 +334,17 @@ def _shards(
             if parameter in with_clipping and parameter.dtype != weight.dtype:
                 clipped = parameter.detach().view(-1).narrow(0, start, weight.numel())
                 clipped = clipped.view_as(weight)
-            yield _Shard(name, weight, leaf.optimizer, keeper, start, copy, copies, clipped)
+            group = owners.sharing(weight, copies)
+            yield _Shard(name, weight, leaf.optimizer, keeper, start, copy, copies, clipped, group)
     for parameter, (name, owners) in names.items():
         is_reloaded = hasattr(getattr(parameter, "orig_param", parameter), IS_RELOADED)
         if not (parameter in updated or is_reloaded) and parameter.is_contiguous():
             held = (
                 of_fsdp[parameter].place if parameter in of_fsdp else (0, owners.rank, owners.size)
             )
-            yield _Shard(name, parameter, None, None, *held)
+            yield _Shard(
+                name, parameter, None, None, *held, group=owners.sharing(parameter, held[2])
+            )
 
 
 def _weights(leaf: Any) -> Iterator[tuple[Tensor, Tensor, int]]:

@@ -414,8 +414,8 @@ def _place_in_the_job(model: list[Any]) -> tuple[str, Owners, Owners]:
     expert_replicas = grid.get_expert_data_parallel_group()
     return (
         f"{dense} cp {grid.get_context_parallel_rank()} {experts}",
-        Owners(dense, replicas.rank(), replicas.size()),
-        Owners(experts, expert_replicas.rank(), expert_replicas.size()),
+        Owners(dense, replicas.rank(), replicas.size(), replicas),
+        Owners(experts, expert_replicas.rank(), expert_replicas.size(), expert_replicas),
     )
 
 
