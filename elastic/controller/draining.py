@@ -141,8 +141,8 @@ class Draining:
         job, draining = self._job, self._job.members.draining
         if not draining:
             return []
-        # This runs for every event. The nodes change only when a plan is made or starts to run.
-        known = (max(job.plans, default=0), job.ran)
+        # This runs for every event. The nodes change only when a plan is made, runs or commits.
+        known = (max(job.plans, default=0), job.ran, job.has_trained)
         if known != self._in_use[0]:
             self._in_use = known, job.nodes_in_use()
         rendezvous = job.plan.rendezvous if job.plan and known[0] != job.ran else None

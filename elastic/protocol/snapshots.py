@@ -150,6 +150,14 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         return values if any(values[known:]) else values[:known]
 
     @property
+    def commits_on_load(self) -> bool:
+        """Whether the steps in `restore` are final as soon as all ranks have loaded it.
+
+        They are not while the loss of a node could still take the job back to `fallback`.
+        """
+        return self.trial is None and (self.fallback is None or len(self.servers) == 1)
+
+    @property
     def command(self) -> Update | None:
         """The `everstep update` changes that the ranks run with, even if not yet final, or None."""
         return self.trial or self.update

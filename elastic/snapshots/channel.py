@@ -109,6 +109,13 @@ class Release(Message, frozen=True, tag="Release"):
     """The steps whose snapshots stay for a rollback (`HeldShards.release`)."""
 
 
+class Keep(Message, frozen=True, tag="Keep"):
+    """A rank's request to keep only the `loaded` snapshot of the plans before its `generation`."""
+
+    generation: int
+    loaded: SnapshotId
+
+
 class Describe(Message, frozen=True, tag="Describe"):
     """A reader's request for a snapshot shard's checksums, and optionally for its index.
 
@@ -161,7 +168,7 @@ class Failure(Message, frozen=True, tag="Failure"):
     reason: str
 
 
-Request = OpenSlot | FinalizeSlot | CopySlot | Release | Describe | ReadBlocks | Verify
+Request = OpenSlot | FinalizeSlot | CopySlot | Release | Keep | Describe | ReadBlocks | Verify
 
 
 def local_name(address: str) -> bytes:

@@ -25,6 +25,7 @@ from everstep.elastic.snapshots.channel import (
     Describe,
     Done,
     FinalizeSlot,
+    Keep,
     OpenSlot,
     ReadBlocks,
     Release,
@@ -122,6 +123,12 @@ class SnapshotWriter:
         with self._finalizing.use() as agent:
             agent.send(request)
             agent.send_index(index, SnapshotId(self._generation, step), self._rank)
+            agent.answer(Done)
+
+    def keep_only(self, loaded: SnapshotId) -> None:
+        """Let this node's agent drop the plan's fallback for the `loaded` snapshot."""
+        with self._releasing.use() as agent:
+            agent.send(Keep(self._generation, loaded))
             agent.answer(Done)
 
     def release(self, committed: int, older: tuple[int, ...] | None = None) -> None:

@@ -43,6 +43,13 @@ class Commits:
         self._keeps_older = older_every > 0
         self._slots: dict[int, int] = {}
         self._voted_on: tuple[int, ...] = ()
+        self.awaits_slot = False
+        """Whether the loaded snapshot is in a buffer that the plan reuses after a commit."""
+
+    @property
+    def usable_slots(self) -> int:
+        """The number of buffers that pending and committed snapshots may take at present."""
+        return min(self.most_slots, SLOTS - (self.awaits_slot and self.committed is None))
 
     @property
     def under_way(self) -> tuple[int, ...]:
@@ -87,7 +94,7 @@ class Commits:
 
     def take_slot(self, step: int) -> int | None:
         """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None."""
-        if len(self._slots) >= self.most_slots:
+        if len(self._slots) >= self.usable_slots:
             return None
         free = set(range(MOST_SLOTS)).difference(self._slots.values(), self._older.values())
         self._slots[step] = min(free)

@@ -47,6 +47,7 @@ from everstep.elastic.snapshots.channel import (
     Done,
     Failure,
     FinalizeSlot,
+    Keep,
     OpenSlot,
     ReadBlocks,
     Release,
@@ -159,6 +160,8 @@ class SnapshotServer:
         self._memory: dict[SlotId, _Memory] = {}
         self._in_use: weakref.WeakValueDictionary[int, _Memory] = weakref.WeakValueDictionary()
         """By inode, the buffers that have a slot or a shard, or that a thread is still reading."""
+        self._unused: list[memoryview] = []
+        """The mappings that are yet to be freed. A rank may already reuse their buffers."""
         self._slot_locks: dict[SlotId, threading.Lock] = defaultdict(threading.Lock)
         self._clients: set[_Client] = set()
         self._listeners: list[socket.socket] = []
@@ -240,12 +243,19 @@ class SnapshotServer:
         for slot in [slot for slot in self._slot_locks if slot.generation < current]:
             del self._slot_locks[slot]
         if unused := self._take_unused():
+            self._unused += unused
+            unused.clear()
             # The kernel takes seconds to free many gigabytes.
-            _start_thread(unused.clear)
+            _start_thread(self._free_unused)
 
-    def _take_unused(self) -> list[_Memory]:
+    def _free_unused(self) -> None:
+        with self._freeing:
+            while self._unused:
+                self._unused.pop()
+
+    def _take_unused(self) -> list[memoryview]:
         return [
-            self._memory.pop(slot)
+            self._memory.pop(slot).view
             for slot in list(self._memory)
             if slot.generation < self._shards.generation and slot not in self._shards
         ]
@@ -310,6 +320,9 @@ class SnapshotServer:
                     self._take_copy(client, request)
                 case Release():
                     self._release(client, request)
+                case Keep():
+                    self.keep(request.generation, request.loaded)
+                    channel.send(Done())
                 case Describe():
                     self._describe(channel, request)
                 case ReadBlocks():
@@ -443,11 +456,10 @@ class SnapshotServer:
         with suppress(OSError):
             return _allocate(slot, size, self._node)
         # Shards grow when a job shrinks. No other thread tries again before the memory is free.
-        with self._freeing:
-            with self._lock:
-                self._shards.drop_older()
-                unused = self._take_unused()
-            unused.clear()
+        with self._lock:
+            self._shards.drop_older()
+            self._unused += self._take_unused()
+        self._free_unused()
         return _allocate(slot, size, self._node)
 
     def _may_reuse(self, descriptor: int, size: int) -> bool:

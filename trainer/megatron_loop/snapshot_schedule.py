@@ -155,7 +155,23 @@ class SnapshotSchedule:
         self._snapshots.problem = self._objection
         resources.callback(memory.close)
         resources.callback(self._snapshots.close)
+        if assignment.snapshots.restore is not None:
+            self._continue_from_loaded(self._snapshots, memory)
         return self._snapshots
+
+    def _continue_from_loaded(self, snapshots: Snapshots, memory: SnapshotWriter) -> None:
+        """Get buffers ready beside the loaded snapshot, which stays until the first commit."""
+        plan = self._assignment.snapshots
+        if plan.restore and plan.fallback and plan.commits_on_load:
+            memory.keep_only(plan.restore)
+        self._commits.awaits_slot = (
+            plan.in_place and len(plan.holders) == self._assignment.world_size
+        )
+        if snapshots.are_on and not (snapshots.problem or plan.saves_first):
+            # A new process has no buffer that the loaded snapshot could give back.
+            is_new = not pinned_buffers.OF_PROCESS.count
+            slots = self._commits.most_slots if is_new else self._commits.usable_slots
+            snapshots.allocate(slots, self._small_state().tensors)
 
     # Steps.
 
@@ -217,13 +233,9 @@ class SnapshotSchedule:
         committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
         if self._snapshots.are_on and self._assignment.rank == 0:
             self._report_pace()
+        if committed is not None:
+            self._snapshots.release(committed, self._commits.older)
         return committed
-
-    def release(self) -> None:
-        """Let the agents free the snapshots that the committed one replaces."""
-        assert self._snapshots is not None
-        if self._commits.committed is not None:
-            self._snapshots.release(self._commits.committed, self._commits.older)
 
     # Reports.
 

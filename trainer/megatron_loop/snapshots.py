@@ -144,6 +144,10 @@ class Snapshots:
         on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
         self._copier = ThreadPoolExecutor(1, "snapshot-copy", *on_this_gpu)
         self._sender = ThreadPoolExecutor(1, "snapshot-send", *on_this_gpu)
+        self._allocator = ThreadPoolExecutor(1, "snapshot-allocate", *on_this_gpu)
+        self._allocated: dict[int, tuple[int, Future[mmap.mmap]]] = {}
+        """The size and the memory of each buffer that was requested before its first use."""
+        self._releaser = self._sender
         self._launched: Future[torch.cuda.Event] | None = None
         self._arrived: Future[Any] | None = None
         self._sent: dict[int, Future[None]] = {}
@@ -157,6 +161,19 @@ class Snapshots:
         self._bulky: list[Entry] = []
         self._encoded, self._end_of_regions, self._size = b"", 0, 0
         self._slots: dict[int, _Slot] = {}
+
+    def allocate(self, slots: int, tensors: dict[str, Tensor]) -> None:
+        """Start to allocate buffers for a state that was loaded, with the small `tensors`."""
+        # The first release frees the loaded snapshot's buffer, which the next copy can then reuse.
+        self._releaser = self._copier
+        bulky = {name: it for name, it in tensors.items() if is_bulky(it)}
+        with suppress(StateUnsupported):
+            _, size = lay_out_bulky(bulky, lay_out(self._state.regions())[1])
+            for slot in range(slots):
+                self._allocated[slot] = (
+                    size,
+                    self._allocator.submit(self._memory.memory, slot, size),
+                )
 
     def take(self, step: int, slot: int, small: SmallState, proof: Future[Any] | None) -> None:
         """Start a snapshot of the current state in the background.
@@ -198,6 +215,9 @@ class Snapshots:
         if self._arrived is not None:
             with suppress(StateUnsupported):
                 self._interruption.result(self._arrived)
+        # An allocation unpins the buffers of the last plan that it replaces.
+        for _, allocation in list(self._allocated.values()):
+            self._interruption.wait(allocation)
         pinned_buffers.OF_PROCESS.pause_pinning()
 
     def is_complete(self, step: int) -> bool:
@@ -227,17 +247,20 @@ class Snapshots:
         self._sent = {step: sent for step, sent in self._sent.items() if step > committed}
         if self.are_on:
             # If the agent or its buddy node is gone, the next snapshot detects that.
-            self._sender.submit(self._memory.release, committed, older)
+            self._releaser.submit(self._memory.release, committed, older)
+            self._releaser = self._sender
 
     def close(self) -> None:
         """End the background threads. From then on, nothing writes to the buffers or the agent."""
         self._is_awaited.set()
         wait(self._sent.values(), FINISHING_SECONDS)
         self._memory.abort()
+        self._allocator.shutdown()
         self._copier.shutdown()
         self._sender.shutdown()
         pinned_buffers.OF_PROCESS.pause_pinning()
         self._stream.synchronize()
+        self._allocated.clear()
         self._slots.clear()
 
     def _launch(
@@ -274,10 +297,19 @@ class Snapshots:
         self._slots = {number: self._laid_out(slot.mapped) for number, slot in self._slots.items()}
 
     def _slot(self, number: int) -> _Slot:
-        mapped = self._memory.memory(number, self._size)
+        mapped = self._open(number)
         if number not in self._slots or self._slots[number].mapped is not mapped:
             self._slots[number] = self._laid_out(mapped)
         return self._slots[number]
+
+    def _open(self, number: int) -> mmap.mmap:
+        if number in self._allocated:
+            size, allocation = self._allocated.pop(number)
+            # Another request would have to wait for the allocation of the other buffers.
+            if allocation.exception() is None and size == self._size:
+                return allocation.result()
+            del allocation
+        return self._memory.memory(number, self._size)
 
     def _laid_out(self, mapped: mmap.mmap) -> _Slot:
         whole = torch.frombuffer(mapped, dtype=torch.uint8)

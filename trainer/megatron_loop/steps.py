@@ -196,8 +196,8 @@ class Steps:
     def training_begins(self) -> None:
         """Set up the in-memory snapshots of the training state before the first step.
 
-        If the state was restored from a snapshot, that snapshot may exist on only one node. The
-        ranks therefore take a new one, and wait until it is on two nodes.
+        A recovery takes no snapshot of the state that it has loaded. The agents keep the loaded one
+        until the ranks have committed a later step.
         """
         assignment = self._assignment
         self._confirm_resume()
@@ -209,8 +209,9 @@ class Steps:
         hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
         if self._resume is not None:
             self._state.load_random_states()
-            if assignment.snapshots.trial is None:
-                self.commit_now()
+            if assignment.snapshots.commits_on_load:
+                self._exchange_metrics("loaded")
+                self._report(self._done)
         self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
         keeper.evict()
         self._interruption.check()
@@ -230,7 +231,6 @@ class Steps:
         if self._resume is not None:
             self._resume.finish()
             self._resume = None
-            self._schedule.release()
         elif self._state.iteration and self._assignment.rank == 0:
             audit.warn_of_unsaved_state(self._state.iteration)
         self._check.training_begins()
@@ -454,9 +454,6 @@ class Steps:
         (words, news, _), self._vote = self._vote.result(), None
         self._receive_metrics(news)
         if (committed := self._schedule.count(words)) is not None:
-            # Until the loop begins, the older snapshot may have to be loaded again.
-            if self._resume is None:
-                self._schedule.release()
             self._report(committed)
         return words
 

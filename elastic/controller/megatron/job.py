@@ -426,13 +426,13 @@ class MegatronJob(Job):
     def nodes_in_use(self) -> frozenset[int]:
         """Return the nodes that the job needs, which therefore may not leave it.
 
-        The job needs every node that runs ranks. During a restart, it also needs the nodes that
-        have the in-memory snapshot from which the ranks resume.
+        The job needs every node that runs ranks. Until these have committed a step, it also needs
+        the nodes that have the in-memory snapshot from which they resume.
         """
         plan, nodes = self.plan, super().nodes_in_use()
         if plan is None or plan.snapshots is None:
             return nodes
-        if plan.generation == self.ran and not self.updates.is_on_trial(plan.generation):
+        if not (self._states.needs_loaded or self.updates.is_on_trial(plan.generation)):
             return nodes
         return nodes.union(plan.snapshots.servers)
 

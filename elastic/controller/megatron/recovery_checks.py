@@ -171,7 +171,8 @@ class RecoveryChecks:
         earlier = newest_state(
             it
             for it in loadable
-            if it.holders and it.snapshot and it.snapshot.generation == origin.generation
+            if it.holders and it.snapshot
+            if it.snapshot.generation == origin.generation or it.snapshot == _of(origin).restore
             if it.step >= committed and it.step + 1 in known and not plan.skips(it.step + 1)
             # A repeated step gets its batch from the latest plan.
             if _deferral(origin).at(it.step + 1) == _deferral(before).at(it.step + 1)

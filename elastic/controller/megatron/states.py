@@ -87,6 +87,12 @@ class MegatronStates:
         return max(self.committed_before, commits.newest if commits.steps else -1)
 
     @property
+    def needs_loaded(self) -> bool:
+        """Whether the latest plan has yet to commit a step that replaces the state it loads."""
+        job = self._job
+        return job.ran != max(job.plans, default=0) or not job.has_trained
+
+    @property
     def why_back(self) -> str | None:
         """The reason why the next plan may not load the newest snapshot, if any."""
         if self.rollback:

@@ -100,7 +100,7 @@ class Terminations:
 
     def _loads_only_copy(self, plan: Plan) -> bool:
         """Return whether the ranks need an unsaved snapshot that leaves with the draining nodes."""
-        if plan.snapshots is None or self._job.is_announced or self._job.ran == plan.generation:
+        if plan.snapshots is None or self._job.is_announced or not self._states.needs_loaded:
             return False
         is_leaving = self.hold_all_copies(plan.snapshots.holders)
         return is_leaving and not self._states.is_saved(State(plan.resume_step - 1))
@@ -126,7 +126,7 @@ class Terminations:
             return False
         nodes = {member.device.node for _, member in plan.whole_placement}
         holders = [(node, snapshots.buddies.get(node, node)) for node in nodes]
-        restoring = snapshots.holders if job.ran != plan.generation else ()
+        restoring = snapshots.holders if self._states.needs_loaded else ()
         if self._states.takes_snapshots and self.hold_all_copies([*holders, *restoring]):
             return True
         committed = self._states.committed

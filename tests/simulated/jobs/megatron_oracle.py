@@ -2,6 +2,7 @@
 
 - A snapshot is committed only when each shard is on its node and on the buddy node.
 - The committed snapshot is never overwritten.
+- A loaded snapshot stays on its nodes until the ranks have committed a later one.
 - No committed step is lost, unless both nodes of some shard are lost.
 - A job that ends before its last step has saved what it committed, and gives a true reason.
 """
@@ -55,7 +56,9 @@ class MegatronOracle(Oracle):
         self._world = world
         self._snapshot: SnapshotId | None = None
         """The newest committed one, unless a plan has loaded something else since."""
+        self._loaded_from: dict[SnapshotId, list[list[SimMemory]]] = {}
         self._reported_step = -1
+        self._stopped_plan = 0
         self._sound_before: int | None = None
         self._given_up: set[str] = set()
         self._addresses: dict[tuple[int, int], str] = {}
@@ -77,8 +80,11 @@ class MegatronOracle(Oracle):
                     self._torn.pop(member, None)
             case AgentRecord() as record:
                 self._addresses[record.node, record.life] = record.snapshots
+            case Quiesce():
+                self._stopped_plan = max(self.plans, default=0)
             case Leave(node, life):
                 self._dismissed.add(self._addresses[node, life])
+                self._check_leaving(node, self._addresses[node, life])
             case NodeProgress(reports=reports):
                 for note in reports:
                     if isinstance(note, StepDone) and not self._is_void(note.generation, note.step):
@@ -99,6 +105,8 @@ class MegatronOracle(Oracle):
 
     def _holders(self, snapshot: SnapshotId) -> list[list[SimMemory]]:
         """The memories that are to have each rank's shard."""
+        if snapshot in self._loaded_from:
+            return self._loaded_from[snapshot]
         plan = self.plans[snapshot.generation]
         servers, buddies = plan.snapshots.servers, plan.snapshots.buddies
         by_rank = sorted(plan.whole_placement, key=lambda each: plan.megatron_rank(each.coordinate))
@@ -121,6 +129,31 @@ class MegatronOracle(Oracle):
                     "%s is committed, but node %d lacks the shard of rank %d",
                     *(snapshot, memory.node, rank),
                 )
+
+    def commits_loaded(self, plan: Plan) -> None:
+        """A rank takes the loaded snapshot for committed, with the copies that it has."""
+        loaded, servers = plan.snapshots.restore, plan.snapshots.servers
+        is_new = self._snapshot is None or loaded > self._snapshot
+        if is_new and plan.snapshots.holders and plan.generation == max(self.plans):
+            self._snapshot, memories = loaded, self._world.memories
+            self._loaded_from = {
+                loaded: [[memories[servers[n]] for n in nodes] for nodes in plan.snapshots.holders]
+            }
+
+    def _check_leaving(self, node: int, address: str) -> None:
+        plan = self.plans.get(max(self.plans, default=0))
+        if plan is None or plan.snapshots.servers.get(node) != address:
+            return
+        if plan.generation == self._stopped_plan:
+            # Its snapshot may be lost by now. `_check_plan` judges what the next plan loads.
+            return
+        is_holder = any(node in nodes for nodes in plan.snapshots.holders)
+        is_saved = self._world.save.newest_step() >= plan.resume_step - 1
+        is_replaced = self._snapshot is not None and self._snapshot.generation == plan.generation
+        may_leave = is_saved or is_replaced or self._reported_step >= plan.resume_step
+        self._clock.check(
+            may_leave or not is_holder, "node %d leaves with the loaded snapshot", node
+        )
 
     def overwrites(self, memory: SimMemory, slot: SlotId) -> None:
         """A writer is about to use a slot again."""

@@ -325,9 +325,20 @@ class SimRank:
             self._unreported = [own(each) for each in shards[0].unreported]
         self._phase_done(RecoveryPhase.RESHARD)
         if plan.snapshots.restore is not None:
-            yield from self._commit_now()
+            yield from self._continue_from_loaded()
         yield from self._training_begins()
         self._phase_done(RecoveryPhase.RESUME)
+
+    def _continue_from_loaded(self) -> Body:
+        """No new snapshot is taken, so the loaded one must last until a step is committed."""
+        plan = self.plan.snapshots
+        yield from self._meet("loaded")
+        self._commits.awaits_slot = plan.in_place and len(plan.holders) == self.size
+        if plan.commits_on_load:
+            self._world.oracle.commits_loaded(self.plan)
+            if plan.fallback:
+                self._memory.keep(self.plan.generation, plan.restore)
+            self._report(self.state.step)
 
     def _training_begins(self) -> Body:
         """What a job with guests does here is in `sim_guests`."""

@@ -73,9 +73,8 @@ class TryingRank(SimRank):
     _is_pausing = False
 
     def _commit_now(self):
-        if self.state.step >= self.plan.resume_step:
-            self._is_pausing = True
-            yield from super()._commit_now()
+        self._is_pausing = True
+        yield from super()._commit_now()
 
     def _take_snapshot(self):
         if self._is_pausing or self.state.step >= self.plan.resume_step - 1 + TRIAL_STEPS:

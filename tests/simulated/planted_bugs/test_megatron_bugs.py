@@ -6,7 +6,8 @@ from collections.abc import Collection
 
 import pytest
 from megatron_world import MegatronWorld
-from violations import first_violation
+from random_faults import Kind, SimFault
+from violations import first_violation, first_violation_with
 
 from everstep.elastic.controller.megatron import states as megatron_states
 from everstep.elastic.controller.megatron.states import MegatronStates
@@ -37,7 +38,19 @@ def test_a_rank_that_never_skips_a_snapshot_is_found(monkeypatch: pytest.MonkeyP
 
 def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) -> None:
     monkeypatch.setattr(megatron_states, "fallback_for", lambda *_: None)
-    assert "was committed, and is lost" in first_violation(610, world=MegatronWorld)[0]
+    faults = (
+        SimFault("computing", 3, Kind.SLOW_NETWORK, 1, 0.0, 8.0),
+        SimFault("computing", 5, Kind.KILL, 1, 0.0, 1.0),
+        SimFault("restoring", 1, Kind.AGENT_KILL, 1, 0.0, 5.0),
+    )
+    found = first_violation_with(monkeypatch, *faults, kind=MegatronWorld)
+    assert "was committed, and is lost" in found
+
+
+def test_a_node_that_leaves_with_the_loaded_snapshot_before_a_commit_is_found(monkeypatch) -> None:
+    while_loading = property(lambda states: states._job.ran != max(states._job.plans))
+    monkeypatch.setattr(MegatronStates, "needs_loaded", while_loading)
+    assert "leaves with the loaded snapshot" in first_violation(100, world=MegatronWorld)[0]
 
 
 def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

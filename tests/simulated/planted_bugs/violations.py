@@ -25,13 +25,13 @@ def first_violation(since: int = 0, seeds: int = SEEDS, world: type[World] = Wor
     raise AssertionError(f"{seeds} seeds did not find it")
 
 
-def first_violation_with(monkeypatch, *faults: SimFault) -> str:
+def first_violation_with(monkeypatch, *faults: SimFault, kind: type[World] = World) -> str:
     """Find a rare bug in runs with only these faults, and check that the run passes without it."""
     seeds = []
 
     def world_of(seed: int) -> World:
         seeds.append(seed)
-        world = World(seed)
+        world = kind(seed)
         world.injector._faults = [replace(fault) for fault in faults]
         return world
 

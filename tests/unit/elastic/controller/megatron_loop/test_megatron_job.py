@@ -258,7 +258,7 @@ def test_the_job_grows_again_only_if_that_saves_a_microbatch(start, replicas, ba
     assert not grows or not stage.sent(Quiesce)[-1].urgent
 
 
-def test_a_node_that_drains_stays_until_its_snapshot_is_loaded(start):
+def test_a_node_that_drains_stays_until_a_newer_snapshot_is_committed(start):
     stage = start()
     stage.commit(4)
     stage.record(2, draining=True)
@@ -266,6 +266,8 @@ def test_a_node_that_drains_stays_until_its_snapshot_is_loaded(start):
     assert list(stage.plan.rows) == [0, 1]
     assert not stage.sent(Leave)
     stage.run()
+    assert not stage.sent(Leave)
+    stage.commit(5)
     assert stage.sent(Leave) == [Leave(2, 1)]
 
 
