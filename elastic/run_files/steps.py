@@ -174,9 +174,9 @@ class StepAssembler:
         # An iteration that Megatron has skipped was never trained.
         before = self._plans.get(max((n for n in self._plans if n < generation), default=0))
         void = len(undone) - (sum(map(before.skips, undone)) if before and before.snapshots else 0)
-        earlier = (
-            self._assemble(step - 1) if any(pending < step for pending in self._reports) else []
-        )
+        # Steps after the last pending one may still be reported by the ranks that load them.
+        kept = [pending for pending in self._reports if pending < step]
+        earlier = self._assemble(max(kept)) if kept else []
         for pending in list(self._reports):
             del self._reports[pending], self._step_plans[pending], self._since[pending]
         self._after = min(self._after, step - 1)
