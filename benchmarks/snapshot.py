@@ -1,14 +1,13 @@
 """Measure the cost of a snapshot on Megatron's loop.
 
-    python -m benchmarks.snapshot [--mebibytes 256] [--rounds 15] [--only copy|host-time]
+    python -m benchmarks.snapshot [--mebibytes 256] [--gigabytes 2] [--only copy|restore]
 
 The copy to the buddy node is `SnapshotWriter.finalize` between two agents' servers, each in its own
 process, with checksums on both sides. The baselines are plain TCP transfers of the same bytes to
 another process, by `sendall` and by `sendfile`. All transfers use the loopback interface and memory
 that was touched before. They take turns, so that a change of the machine's speed affects all alike.
 
-The host time in the training thread is measured in a real job, as
-`benchmarks.lib.megatron_jobs.host_time` explains.
+The restore is measured at three sizes, as `benchmarks.lib.restores` explains.
 """
 
 from __future__ import annotations
@@ -18,6 +17,8 @@ import mmap
 import multiprocessing
 import os
 import socket
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -25,12 +26,12 @@ from multiprocessing.connection import Connection
 from statistics import median, quantiles
 
 from benchmarks.lib.common import run_main
-from benchmarks.lib.megatron_jobs import host_time
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.server import SnapshotServer
+from everstep.trainer.launch import preflight
 
 HOST, TOKEN = "127.0.0.1", "benchmark"
 COPY_TARGET = 0.7
@@ -127,20 +128,37 @@ def report_copies(size: int, seconds: dict[str, list[float]]) -> None:
         )
 
 
+def report_restores(largest: int, rounds: int) -> None:
+    """Measure restores onto a GPU, which is emulated if the machine has none."""
+    if preflight.count_accelerators() == 0:
+        emulator = sys.executable, "-m", "tests.emulator", "--gpus", "1", "--"
+        line = sys.executable, "-m", "benchmarks.snapshot", *sys.argv[1:], "--only", "restore"
+        subprocess.run([*emulator, *line], check=True)
+        return
+    # The processes that measure the copy do without torch.
+    from benchmarks.lib import restores
+
+    with listening(restores.serve, largest) as served:
+        restores.report(served, largest, rounds)
+
+
 def main() -> None:
     """Measure, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--mebibytes", type=int, default=256, help="Size of a rank's snapshot.")
+    parser.add_argument("--gigabytes", type=float, default=2, help="Size of the largest restore.")
     parser.add_argument("--rounds", type=int, default=15, help="Transfers of each kind.")
-    parser.add_argument("--only", choices=("copy", "host-time"), help="Run only this part.")
+    parser.add_argument("--only", choices=("copy", "restore"), help="Run only this part.")
     arguments = parser.parse_args()
     if arguments.mebibytes < 1 or arguments.rounds < 2:
         parser.error("--mebibytes must be at least 1, and --rounds at least 2.")
-    if arguments.only != "host-time":
+    if arguments.gigabytes <= 0:
+        parser.error("--gigabytes must be positive.")
+    if arguments.only != "restore":
         size = arguments.mebibytes << 20
         report_copies(size, measure_copies(size, arguments.rounds))
     if arguments.only != "copy":
-        host_time.report()
+        report_restores(int(1e9 * arguments.gigabytes), arguments.rounds)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from torch import Tensor
 from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.snapshot_layout import ALIGNMENT, Entry, Form, Index, Region
 
-BATCH_BYTES = 32 << 20
+BATCH_BYTES = 64 << 20
 """The number of bytes that are read into host memory at a time."""
 
 
@@ -112,8 +112,6 @@ class Restore:
         buffer = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=has_gpu)
         for rank, batch in batches:
             self._read_batch(rank, batch, buffer)
-            if has_gpu:
-                torch.cuda.current_stream().synchronize()
 
     def _read_batch(self, rank: int, batch: Sequence[_Segment], buffer: Tensor) -> None:
         landed, ranges, start, memory = [], [], 0, buffer.numpy().data
@@ -123,7 +121,7 @@ class Restore:
             start += _padded(into)
         self._reader.read(rank, ranges)
         for piece, values in zip(batch, landed, strict=True):
-            piece.into.copy_(values, non_blocking=True)
+            piece.into.copy_(values)
 
     def _nearest_first(self) -> Iterator[Index]:
         for number in range(self._reader.world_size):

@@ -50,7 +50,7 @@ def test_a_plan_that_keeps_only_an_uncommitted_snapshot_is_found(monkeypatch) ->
 def test_a_node_that_leaves_with_the_loaded_snapshot_before_a_commit_is_found(monkeypatch) -> None:
     while_loading = property(lambda states: states._job.ran != max(states._job.plans))
     monkeypatch.setattr(MegatronStates, "needs_loaded", while_loading)
-    assert "leaves with the loaded snapshot" in first_violation(100, world=MegatronWorld)[0]
+    assert "leaves with the loaded snapshot" in first_violation(162, world=MegatronWorld)[0]
 
 
 def test_a_halt_that_does_not_save_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
