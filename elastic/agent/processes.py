@@ -107,6 +107,10 @@ class NodeSpec:
     """Megatron's --save directory, to which the agent writes its snapshots if it must exit."""
     save_seconds: float = 0.0
     """The time for which the agent keeps trying to write them."""
+    snapshot_hosts: tuple[str, ...] = ()
+    """The node's addresses besides `host` over which snapshots may travel."""
+    names_snapshot_network: bool = False
+    """Whether the user has chosen these addresses."""
 
 
 @dataclass(slots=True)

@@ -44,6 +44,8 @@ class SnapshotKeeper:
         notify = partial(self._from_thread, lambda report: self.deliver(report))
         self.server = make_server(spec.node, spec.token, notify)
         self.address = self.server.start(spec.host) if spec.has_snapshots else ""
+        if spec.snapshot_hosts:
+            self.server.add_networks(spec.snapshot_hosts, is_named=spec.names_snapshot_network)
 
     def write(self, order: WriteSnapshot) -> None:
         """Start to write the shards that the controller has asked for, and report the result."""

@@ -30,7 +30,7 @@ from torch.distributed.elastic import rendezvous
 from everstep.elastic.allocation.rounds import Round, Seat, next_round, waiting, working
 from everstep.elastic.config.base import LeaseSeconds, Seconds, Text
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.launch.addresses import own_address
+from everstep.elastic.linux.addresses import own_address
 from everstep.elastic.store.etcd import EtcdStore
 from everstep.elastic.store.etcd_access import read_access
 from everstep.elastic.store.port import AlreadyExists, Lease, LeaseLost

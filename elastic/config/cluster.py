@@ -82,9 +82,13 @@ class ClusterConfig(Settings):
     network: Text | None = None
     """Network interface (`ib0`) or subnet (`10.1.0.0/16`) on which the agents and workers of a
     multi-node job reach each other. If null, they use the interface that reaches the store, or else
-    the one that reaches the host that started the job."""
+    the one that reaches the host that started the job. If you set it, it is also the default for
+    `NCCL_SOCKET_IFNAME`."""
+    snapshot_network: Text | None = None
+    """Network interface or subnet over which nodes exchange snapshots on Megatron's loop. If null,
+    they use `network` if that is set, and otherwise measure which of their networks is fastest."""
 
-    @field_validator("network")
+    @field_validator("network", "snapshot_network")
     @classmethod
     def _check_subnet(cls, network: str | None) -> str | None:
         if network is not None and "/" in network:

@@ -34,6 +34,7 @@ from everstep.elastic.launch.restart import Restart
 from everstep.elastic.leader.bad_node_log import BadNodeLog
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
+from everstep.elastic.linux.addresses import snapshot_hosts
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.journal.encoding import encode_entry
@@ -137,6 +138,7 @@ class RunSpec:
 
 def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: str = "") -> NodeSpec:
     """Return the specification for the agent of `node`, whose address is `host`."""
+    networks = run.cluster.network, run.cluster.snapshot_network
     return NodeSpec(
         job=run.job,
         node=node,
@@ -157,6 +159,8 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         host_name=kube_node or os.environ.get("SLURMD_NODENAME") or socket.gethostname(),
         save=run.save,
         save_seconds=run.checkpoint.timeout_seconds,
+        snapshot_hosts=snapshot_hosts(host, *networks) if run.has_snapshots else (),
+        names_snapshot_network=run.cluster.snapshot_network is not None,
     )
 
 

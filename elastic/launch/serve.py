@@ -31,7 +31,6 @@ from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.events import Finish
-from everstep.elastic.launch.addresses import interface_of
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.job_end import cancel
@@ -47,6 +46,7 @@ from everstep.elastic.launch.signals import (
 )
 from everstep.elastic.launch.stored_job import Notify, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
+from everstep.elastic.linux.addresses import interface_of, is_loopback
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.keys import (
@@ -180,7 +180,8 @@ async def joined_agent(
 ) -> AsyncIterator[tuple[Agent, ProcessMetrics]]:
     """Join the job, and yield an agent that is ready to run. Raises as `serve_agent` does."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    if interface := interface_of(host):
+    # Otherwise NCCL chooses as under torchrun, and prefers InfiniBand to the route to etcd.
+    if (run.cluster.network or is_loopback(host)) and (interface := interface_of(host)):
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     await await_own_protocol(store, run.job, run.lease_seconds, notify)
     await check_code(store, run, with_files=False)

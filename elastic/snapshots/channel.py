@@ -31,12 +31,14 @@ from everstep.elastic.snapshots.checksums import (
 )
 from everstep.elastic.snapshots.commits import MOST_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
+from everstep.elastic.snapshots.send_window import pieces
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
 
 MOST_MESSAGE_BYTES = 16 << 20
 """The maximum size of a message, which is enough for the checksums of the largest buffer."""
 CONNECT_SECONDS = 10.0
+MOST_SAMPLE_BYTES = 8 << 20
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 BufferSize = Annotated[int, msgspec.Meta(ge=0, le=MOST_BUFFER_BYTES)]
@@ -148,6 +150,43 @@ class Verify(Message, frozen=True, tag="Verify"):
     rank: int
 
 
+class Probe(Message, frozen=True, tag="Probe"):
+    """An agent's test of a network. The response is Addresses, followed by `size` bytes."""
+
+    size: Annotated[int, msgspec.Meta(ge=0, le=MOST_SAMPLE_BYTES)]
+
+
+class FindRoute(Message, frozen=True, tag="FindRoute"):
+    """A reader's request to its own agent for the best Route to another node's `server`."""
+
+    server: str
+
+
+class GetCopyRate(Message, frozen=True, tag="GetCopyRate"):
+    """A rank's request for its node's CopyRate."""
+
+
+class Addresses(Message, frozen=True, tag="Addresses"):
+    """The host:port by which plans name a server, and those that it has on other networks."""
+
+    main: str
+    further: tuple[str, ...] = ()
+
+
+class Route(Message, frozen=True, tag="Route"):
+    """The host:port to connect to."""
+
+    address: str
+
+
+class CopyRate(Message, frozen=True, tag="CopyRate"):
+    """The time in which a node sent a snapshot of `size` bytes from its address `host`."""
+
+    host: str
+    size: int
+    seconds: float
+
+
 class Done(Message, frozen=True, tag="Done"):
     """The response to a successful request."""
 
@@ -168,7 +207,19 @@ class Failure(Message, frozen=True, tag="Failure"):
     reason: str
 
 
-Request = OpenSlot | FinalizeSlot | CopySlot | Release | Keep | Describe | ReadBlocks | Verify
+Request = (
+    OpenSlot
+    | FinalizeSlot
+    | CopySlot
+    | Release
+    | Keep
+    | Describe
+    | ReadBlocks
+    | Verify
+    | Probe
+    | FindRoute
+    | GetCopyRate
+)
 
 
 def local_name(address: str) -> bytes:
@@ -187,6 +238,7 @@ class Channel:
         self.peer = peer
         self._token = token
         self._socket = connection
+        self._silence_seconds = 0
         # The socket blocks in the kernel, so a whole block takes one call without the GIL.
         connection.settimeout(None)
         if not self.is_local:
@@ -204,6 +256,7 @@ class Channel:
         """Connect to the agent at host:port. `created` gets the channel in time to abort that."""
         host, _, port = address.rpartition(":")
         peer = f"the snapshot server at {address}"
+        patience = min(CONNECT_SECONDS, silence_seconds or CONNECT_SECONDS)
         with _as_connection_error(peer):
             *others, last = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
             for found in *others, last:
@@ -211,7 +264,7 @@ class Channel:
                     channel = cls(socket.socket(found[0]), peer, token)
                     with channel._closed_on_error():
                         created(channel)
-                        channel._socket.settimeout(CONNECT_SECONDS)
+                        channel._socket.settimeout(patience)
                         channel._socket.connect(found[4])
                     break
         channel._socket.settimeout(None)
@@ -231,8 +284,14 @@ class Channel:
         """Whether the connection uses a Unix socket."""
         return self._socket.family == socket.AF_UNIX
 
+    @property
+    def own_host(self) -> str:
+        """The IP address of this end of a TCP connection."""
+        return str(self._socket.getsockname()[0])
+
     def limit_silence(self, seconds: int) -> None:
         """Set the timeout for a peer that neither sends nor receives. 0 disables the timeout."""
+        self._silence_seconds = seconds
         for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
             self._socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", seconds, 0))
 
@@ -240,7 +299,7 @@ class Channel:
         """Send a message."""
         self.send_bytes(frame(msgspec.msgpack.encode(message)))
 
-    def send_bytes(self, data: bytes) -> None:
+    def send_bytes(self, data: bytes | memoryview) -> None:
         """Send raw bytes."""
         # Even an empty send fails if the peer has already responded and disconnected.
         if data:
@@ -249,11 +308,20 @@ class Channel:
 
     def send_index(self, index: bytes, snapshot: SnapshotId, rank: int) -> None:
         """Send the index of a rank's shard, and its signature."""
-        self.send_bytes(index)
+        for start, stop in self._pieces(len(index)):
+            self.send_bytes(memoryview(index)[start:stop])
         self.send_bytes(self._signer(snapshot, rank).sign(index))
 
     def send_file(self, descriptor: int, start: int, stop: int) -> None:
         """Send a range of a file as raw bytes, without copying them."""
+        for first, end in self._pieces(stop - start):
+            self._send_range(descriptor, start + first, start + end)
+
+    def _pieces(self, size: int) -> Iterator[tuple[int, int]]:
+        with _as_connection_error(self.peer):
+            yield from pieces(self._socket, size, self._silence_seconds)
+
+    def _send_range(self, descriptor: int, start: int, stop: int) -> None:
         with _as_connection_error(self.peer):
             while start < stop:
                 count = os.sendfile(self._socket.fileno(), descriptor, start, stop - start)

@@ -12,7 +12,7 @@ import mmap
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, TypeAlias, TypeVar
 
@@ -22,13 +22,17 @@ from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.buffers import Buffers
 from everstep.elastic.snapshots.channel import (
     Channel,
+    CopyRate,
     Describe,
     Done,
     FinalizeSlot,
+    FindRoute,
+    GetCopyRate,
     Keep,
     OpenSlot,
     ReadBlocks,
     Release,
+    Route,
     ShardInfo,
     Verify,
 )
@@ -156,6 +160,14 @@ class SnapshotWriter:
                 f"The snapshot slot must be 0 to {MOST_SLOTS - 1}, but it is {number}."
             )
         return SlotId(self._generation, self._rank, number)
+
+
+def copy_rate_of(server: str, token: str) -> CopyRate:
+    """Ask this node's agent how fast the plan's first snapshot reached the buddy."""
+    with closing(Channel.connect_locally(server, token)) as agent:
+        agent.limit_silence(1)  # Training waits for the answer.
+        agent.send(GetCopyRate())
+        return agent.answer(CopyRate)
 
 
 class _AgentConnection:
@@ -306,10 +318,22 @@ class SnapshotReader:
         if self._is_aborted:
             raise ConnectionAbortedError(ABORTED)
 
+    def _address_of(self, node: int) -> str:
+        """Return the address of a node on the network that this rank's agent chooses."""
+        server, own = self._plan.servers[node], self._plan.servers.get(self._node)
+        if own and own != server:
+            with suppress(OSError), closing(Channel.connect_locally(own, self._token)) as agent:
+                self._begin_use(agent)
+                agent.limit_silence(SILENCE_SECONDS)
+                agent.send(FindRoute(server))
+                return agent.answer(Route).address
+        return server
+
     @contextmanager
     def _connected(self, node: int) -> Iterator[Channel]:
-        address, known = self._plan.servers[node], self._channels.pop(node, None)
-        channel = known or Channel.connect(address, self._token, SILENCE_SECONDS, self._begin_use)
+        channel = self._channels.pop(node, None) or Channel.connect(
+            self._address_of(node), self._token, SILENCE_SECONDS, self._begin_use
+        )
         try:
             self._begin_use(channel)
             yield channel

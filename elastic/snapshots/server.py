@@ -17,6 +17,7 @@ import mmap
 import os
 import socket
 import threading
+import time
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -41,17 +42,23 @@ from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots import files, host_memory
 from everstep.elastic.snapshots.buffers import NAME_PREFIX, fits
 from everstep.elastic.snapshots.channel import (
+    MOST_SAMPLE_BYTES,
+    Addresses,
     Channel,
     CopySlot,
     Describe,
     Done,
     Failure,
     FinalizeSlot,
+    FindRoute,
+    GetCopyRate,
     Keep,
     OpenSlot,
+    Probe,
     ReadBlocks,
     Release,
     Request,
+    Route,
     ShardInfo,
     Verify,
     local_name,
@@ -65,7 +72,9 @@ from everstep.elastic.snapshots.checksums import (
     digest,
 )
 from everstep.elastic.snapshots.commits import MOST_SLOTS
+from everstep.elastic.snapshots.copy_rate import FirstCopies
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
+from everstep.elastic.snapshots.routes import Routes
 from everstep.elastic.wire.server import log_first_rejection
 
 PASSWORD_SECONDS = 30
@@ -77,6 +86,7 @@ ALLOCATION_BYTES = 64 << 20
 """The size of one allocation. Free memory is checked before each one, because all ranks allocate at
 the same time."""
 ACCEPT_PAUSE_SECONDS = 0.1
+_SAMPLE = memoryview(bytes(MOST_SAMPLE_BYTES))
 
 _log = logging.getLogger(__name__)
 
@@ -166,19 +176,28 @@ class SnapshotServer:
         self._clients: set[_Client] = set()
         self._listeners: list[socket.socket] = []
         self._closed = threading.Event()
+        self._addresses, self._routes = Addresses(""), Routes(token)
+        self._first_copies = FirstCopies()
 
     # Methods for the agent.
 
     def start(self, host: str) -> str:
         """Listen on a free port of `host` and on the matching Unix socket. Returns host:port."""
-        family, *_, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        remote = socket.create_server(where, family=family, backlog=socket.SOMAXCONN)
-        address = f"{host}:{remote.getsockname()[1]}"
-        local = socket.create_server(local_name(address), family=socket.AF_UNIX)
-        self._listeners = [remote, local]
-        for listener in self._listeners:
-            _start_thread(partial(self._accept, listener), "snapshot listener")
+        address = self._listen_on(host)
+        self._addresses = Addresses(address)
+        self._listen(socket.create_server(local_name(address), family=socket.AF_UNIX))
         return address
+
+    def add_networks(self, hosts: Sequence[str], *, is_named: bool) -> None:
+        """Let snapshots also use the networks in which this node has `hosts` (see `Routes`)."""
+        further = {}
+        for host in hosts:
+            try:
+                further[host] = self._listen_on(host)
+            except OSError as error:
+                _log.warning("Snapshots cannot use the address %s: %s", host, error)
+        self._addresses = Addresses(self._addresses.main, tuple(further.values()))
+        self._routes = Routes(self._token, tuple(further), is_named)
 
     def fence(self, generation: int) -> tuple[HeldSnapshot, ...]:
         """Reject further snapshots from ranks that were started before restart `generation`.
@@ -262,6 +281,16 @@ class SnapshotServer:
 
     # Connections.
 
+    def _listen_on(self, host: str) -> str:
+        family, *_, where = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(where, family=family, backlog=socket.SOMAXCONN)
+        self._listen(listener)
+        return f"{host}:{listener.getsockname()[1]}"
+
+    def _listen(self, listener: socket.socket) -> None:
+        self._listeners.append(listener)
+        _start_thread(partial(self._accept, listener), "snapshot listener")
+
     def _accept(self, listener: socket.socket) -> None:
         with listener:
             while not self._closed.is_set():
@@ -329,6 +358,15 @@ class SnapshotServer:
                     self._send_blocks(channel, request)
                 case Verify():
                     self._verify(channel, request)
+                case Probe():
+                    channel.send(self._addresses)
+                    channel.send_bytes(_SAMPLE[: request.size])
+                case FindRoute():
+                    if not channel.is_local:
+                        raise ValueError("only a process on this node can ask for a route")
+                    channel.send(Route(self._routes.to(request.server)))
+                case GetCopyRate():
+                    channel.send(self._first_copies.rate())
                 case _:
                     assert_never(request)
 
@@ -380,6 +418,7 @@ class SnapshotServer:
                 CopySlot(finalize.slot, finalize.step, finalize.world_size, memory.size, len(index))
             )
             buddy.answer(Done)
+            began = time.monotonic()
             buddy.send_index(index, *finalize.shard)
             buddy.send_file(memory.descriptor, 0, memory.size)
         finally:
@@ -388,6 +427,7 @@ class SnapshotServer:
             self._shards.admit(finalize.slot.generation)
         buddy.send(ShardInfo(hashed[0]))
         buddy.answer(Done)
+        self._first_copies.add(finalize.slot, memory.size, buddy.own_host, began, time.monotonic())
 
     def _hold(self, request: FinalizeSlot | CopySlot, shard: _Shard) -> None:
         with self._lock:
@@ -472,7 +512,7 @@ class SnapshotServer:
         A rank's backup (buddy) node stays the same until the job is reconfigured.
         """
         if client.buddy is None:
-            client.buddy = Channel.connect(address, self._token, SILENCE_SECONDS)
+            client.buddy = Channel.connect(self._routes.to(address), self._token, SILENCE_SECONDS)
             with self._lock:
                 # The generation may have been fenced before there was a connection to abort.
                 self._clean_up()

@@ -166,6 +166,7 @@ _OTHERS: Final = {
         Scope(Kind.EVERSTEP, "Megatron's loop ignores it.", is_ignored=True),
     ),
     "cluster.share_gpus": Scope(Kind.EVERSTEP, "Each of Megatron's ranks needs its own GPU."),
+    "cluster.snapshot_network": Scope(Kind.MEGATRON, "everstep's loop takes no snapshots."),
     "cluster.placement": Scope(Kind.EVERSTEP, "Megatron has its own order of ranks."),
     "parallel.min_replicas": Scope(Kind.BOTH),
     "parallel.max_replicas": Scope(Kind.BOTH),

@@ -39,9 +39,9 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.schema import Fault
-from everstep.elastic.launch.addresses import interfaces, own_address
 from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.messages import PROTOCOL
@@ -215,6 +215,8 @@ def _check(
         endpoints = config.store.endpoints
         peer = endpoints[0].rpartition(":")[0] if endpoints else allocation.peer
         host = allocation.host or own_address(config.cluster.network, peer)
+        # A wrong name is reported here, once for all nodes.
+        snapshot_hosts(host, config.cluster.network, config.cluster.snapshot_network)
         may_be_done = read_summary(run_dir).get("outcome") == "completed"
         role = Role(
             range(node, node + 1), host, has_controller=node < SERVERS, reads_run=may_be_done

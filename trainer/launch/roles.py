@@ -72,8 +72,8 @@ def run_agent(
     Returns None if the agent was asked to end at once. Raises ValueError if the job has no such
     node.
     """
-    from everstep.elastic.launch.addresses import own_address
     from everstep.elastic.launch.serve import serve_agent
+    from everstep.elastic.linux.addresses import own_address, snapshot_hosts
 
     is_launched = _end_with_parent()
     outlive_terminal()
@@ -83,6 +83,8 @@ def run_agent(
     role = Role(range(node, node + 1), host, is_launched=is_launched)
     run = prepare(config, faults, run_dir, role).run
     own = host or own_address(config.cluster.network, config.store.endpoints[0].rpartition(":")[0])
+    # A wrong name must fail before the job's settings are stored.
+    snapshot_hosts(own, config.cluster.network, config.cluster.snapshot_network)
     kube_node = os.environ.get(KUBE_NODE, "")
     # A launcher shows the ranks' log itself.
     shown = (

@@ -522,7 +522,8 @@ def test_a_wrong_token_neither_writes_nor_reads(nodes: Nodes) -> None:
         nodes.writer(token="of another job").memory(0, SIZE)
     with pytest.raises(ConnectionError):
         nodes.reader(1, token="of another job").index(0)
-    assert [server.refused for server in nodes.servers] == [1, 1]
+    # The reader first asks its own node for the route.
+    assert [server.refused for server in nodes.servers] == [2, 1]
     assert nodes.steps() == [[0], [0]]
 
 

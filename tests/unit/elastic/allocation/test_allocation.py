@@ -24,8 +24,8 @@ from everstep.elastic.allocation.rounds import Round, Seat, next_round
 from everstep.elastic.allocation.torchrun import of_torchrun, of_variables
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.launch import upgrade
-from everstep.elastic.launch.addresses import interface_of, own_address
 from everstep.elastic.launch.stored_job import OtherJob
+from everstep.elastic.linux.addresses import interface_of, own_address
 from everstep.elastic.protocol.keys import agent_key, protocol_key, settings_key
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.node_signals import NodeState

@@ -1,13 +1,15 @@
-"""Finding the address at which other nodes reach this host.
+"""Finding the addresses at which other nodes reach this host.
 
-The address is never derived from the host name, which often resolves to loopback or to the slow
+An address is never derived from the host name, which often resolves to loopback or to the slow
 management network.
 """
 
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
 from ipaddress import ip_address, ip_interface, ip_network
+from pathlib import Path
 
 import psutil
 
@@ -29,11 +31,11 @@ def interface_of(host: str) -> str | None:
     return next((name for at, name in interfaces().items() if at.startswith(f"{host}/")), None)
 
 
-def own_address(network: str | None, peer: str) -> str:
+def own_address(network: str | None, peer: str, setting: str = "cluster.network") -> str:
     """Return this host's address in `network`, which is an interface name or a subnet.
 
     Without a network, return the source address of the route to `peer`. Raises ValueError if there
-    is no such address.
+    is no such address, and blames `setting`.
     """
     if network is None:
         return _towards(peer)
@@ -44,8 +46,48 @@ def own_address(network: str | None, peer: str) -> str:
             return str(address)
     there = sorted({f"{name} ({ip_interface(cidr).network})" for cidr, name in known.items()})
     raise ValueError(
-        f"cluster.network: This host has no address in {network}. Choose one of {', '.join(there)}."
+        f"{setting}: This host has no address in {network}. Choose one of {', '.join(there)}."
     )
+
+
+def snapshot_hosts(host: str, network: str | None, snapshot_network: str | None) -> tuple[str, ...]:
+    """Return the addresses besides `host` that snapshots may use, by falling nominal speed.
+
+    The other arguments are the `cluster` settings. Snapshots are not encrypted, so a public address
+    is used only if it is named. Raises ValueError if this host is not in `snapshot_network`.
+    """
+    if (network and not snapshot_network) or is_loopback(host):
+        return ()
+    if snapshot_network:
+        named = own_address(snapshot_network, host, "cluster.snapshot_network")
+        return () if named == host else (named,)
+    main = interface_of(_resolved(host))
+    found: dict[str, str] = {}
+    for cidr, name in interfaces().items():
+        address = ip_interface(cidr).ip
+        is_private = not (address.is_global or address.is_loopback or address.is_link_local)
+        if is_private and name != main:
+            found.setdefault(name, str(address))
+    return tuple(found[name] for name in sorted(found, key=lambda name: -_megabits(name)))
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach `host`, which is an address or a name."""
+    with suppress(ValueError):
+        return ip_address(_resolved(host)).is_loopback
+    return False
+
+
+def _resolved(host: str) -> str:
+    with suppress(OSError):
+        return str(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][4][0])
+    return host
+
+
+def _megabits(interface: str) -> int:
+    with suppress(OSError, ValueError):
+        return int(Path("/sys/class/net", interface, "speed").read_text())
+    return 0
 
 
 def _towards(peer: str) -> str:
