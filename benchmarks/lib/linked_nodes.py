@@ -35,6 +35,8 @@ class LinkedNodes:
             for _ in (0, 1, ROUTER)
         ]
         self.on(ROUTER, lambda: Path("/proc/sys/net/ipv4/ip_forward").write_text("1"))
+        for node in 0, 1:
+            self.run(node, "ip link set lo up")
         router = self.on(ROUTER, threading.get_native_id)
         for number, (link, rate) in enumerate(megabits.items(), start=1):
             for node in 0, 1:

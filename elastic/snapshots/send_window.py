@@ -1,9 +1,9 @@
 """Keeps snapshots from filling the network's queues, in which lease renewals would wait.
 
 TCP sends until a queue overflows. Here, a connection may only have as many bytes under way as its
-peer has acknowledged in the last `QUEUE_SECONDS`. All connections through a bottleneck, from any
+peer acknowledges in `QUEUE_SECONDS` on average. All connections through a bottleneck, from any
 node, thus queue about that much time between them. Unlike a rate limit, this needs no knowledge of
-the network, and leaves no bandwidth unused.
+the network. It leaves bandwidth unused only while the sending thread waits longer for a CPU.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from collections import deque
 from collections.abc import Iterator
 
 QUEUE_SECONDS = 0.05
+AVERAGE_SECONDS = 2.0
+"""The period of that average. In a short one, a burst would look like an otherwise idle link."""
 LEAST_BYTES = 16 << 10
 MOST_PIECE_BYTES = 64 << 20
 _TCP_INFO = struct.Struct("16xI128xI")
@@ -41,7 +43,7 @@ def pieces(connection: socket.socket, size: int, silence_seconds: int) -> Iterat
     while sent < size:
         now, under_way = time.monotonic(), _unacknowledged(connection)
         acknowledged.append((now, sent - under_way))
-        while len(acknowledged) > 2 and acknowledged[0][0] < now - horizon:
+        while len(acknowledged) > 2 and acknowledged[0][0] < now - AVERAGE_SECONDS:
             acknowledged.popleft()
         since, earlier = acknowledged[0]
         window = least + int((sent - under_way - earlier) * horizon / max(horizon, now - since))

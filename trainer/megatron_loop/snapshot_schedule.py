@@ -24,6 +24,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import Opt
 from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.loggers import Loggers
+from everstep.trainer.megatron_loop.network_note import NetworkNote
 from everstep.trainer.megatron_loop.snapshot_cost import SnapshotCost
 from everstep.trainer.megatron_loop.snapshot_memory import HostMemoryShort, SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots import SmallState, Snapshots
@@ -65,6 +66,7 @@ class SnapshotSchedule:
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
         self._pace = Pace(assignment.config.megatron.max_snapshot_overhead)
         self.cost = SnapshotCost()
+        self._note = NetworkNote(assignment)
         self._votes_on_cost = self._lacks_memory = False
         self._reported: SnapshotInterval | None = None
         self._why_none = ""
@@ -183,6 +185,8 @@ class SnapshotSchedule:
         if self._snapshots.are_on:
             has_snapshot = self._pace.is_due(step) and self.take()
             self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
+            has_committed = self._commits.committed is not None
+            self._note.step_ends(self._pace.planned, has_committed=has_committed)
         else:
             self.take()
 

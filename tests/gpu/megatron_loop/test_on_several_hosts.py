@@ -1,14 +1,17 @@
 """Megatron's loop in an allocation: each node has its own command, agent, controller and etcd."""
 
 import os
+import re
 import shutil
 import signal
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from benchmarks.lib.linked_nodes import LinkedNodes
 from everstep.elastic.snapshots.files import newest_on_disk
 from tests.e2e.jobs.launcher import launch
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
@@ -33,7 +36,7 @@ def environment(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
 
 
-def start(job, node, nodes=3, flags=""):
+def start(job, node, nodes=3, flags="", master="127.0.0.1"):
     """A node of a job with two ranks. Its output would fill a pipe, and goes to a file."""
     spares = f"cluster.spare_devices={nodes - 2}"
     # The held rank must not count as hung before the test has acted.
@@ -41,11 +44,28 @@ def start(job, node, nodes=3, flags=""):
     settings = " ".join(f"--set {each}" for each in (*SETTINGS, spares, patient))
     line = (
         f"megatron --loop megatron --nnodes {nodes} --nproc-per-node 1 --node-rank {node} "
-        f"--master-addr 127.0.0.1 {settings} --run-dir {job.run_dir} {SCRIPT} "
+        f"--master-addr {master} {settings} --run-dir {job.run_dir} {SCRIPT} "
         f"{' '.join(FLAGS)} {flags}"
     )
     shell = ("sh", "-c", 'exec "$@" >"$0" 2>&1', str(job.folder / f"node{node}.out"))
     return launch(line.split(), (*shell, sys.executable, "-m", "everstep"))
+
+
+@pytest.mark.chaos
+def test_a_job_with_two_networks_says_once_what_a_lost_node_costs(
+    environment, tmp_path, monkeypatch
+):
+    """Both nodes run in one network namespace, which the emulated NCCL cannot leave."""
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "eth0")
+    (tmp_path / "held").touch()
+    job = Job(tmp_path)
+    with ExitStack() as held:
+        nodes = LinkedNodes(held, eth0=0, ib0=0)
+        starts = [start(job, node, 2, "--train-iters 12", "10.1.0.1") for node in range(2)]
+        hosts = [nodes.on(0, partial(held.enter_context, it)) for it in starts]
+        assert [host.process.wait(SECONDS) for host in hosts] == [0, 0], job.logs()
+    output = (tmp_path / "node0.out").read_text()
+    assert re.findall(r"over (\w+) at .* losing a node costs", output) == ["eth0"], output
 
 
 @pytest.mark.chaos
