@@ -175,6 +175,7 @@ def _checks() -> dict[str, Check]:
             megatron_loop.reduced_tp, has_graphs=True
         ),
         "Megatron's loop, guest": megatron_loop.reduced_tp,
+        "guest with delayed scaling": partial(megatron_loop.reduced_tp, fp8=True),
         "NVLink domain": nvlink.domains,
         "Megatron's loop, spare node": nvlink.spare_node,
         "Megatron's loop, demo": demo.on_real_gpus,

@@ -76,7 +76,7 @@ def _snapshot_overhead(run_dir: Path) -> Iterator[Row]:
             return
 
 
-def reduced_tp(session: Session, has_graphs: bool = False) -> Iterator[Row]:
+def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) -> Iterator[Row]:
     """Compare a job that loses a GPU with torchrun, if its replica is dropped and if it is kept."""
     machine = session.machine
     tensor = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
@@ -84,15 +84,17 @@ def reduced_tp(session: Session, has_graphs: bool = False) -> Iterator[Row]:
         yield needs(launchers.NEEDED)
     elif len(machine.cards) < 2 * tensor:
         yield needs("four GPUs")
+    elif fp8 and (machine.is_emulated or not machine.has_fp8):
+        yield needs("real GPUs with FP8, and Transformer Engine")
     elif has_graphs and (machine.is_emulated or not launchers.has_engine()):
         yield needs("real GPUs, and Transformer Engine")
     else:
         flags = f"--hidden-dropout 0 --attention-dropout 0 --tensor-model-parallel-size {tensor}"
         flags += " --sequence-parallel" * launchers.has_engine()
+        flags += f" {DELAYED_FP8} --fp8-param-gather" * fp8
         flags += f" {CUDA_GRAPHS}" * has_graphs
-        report = _verify(
-            session, "reduced-tp" + "-graphs" * has_graphs, flags, shrinks_from=2 * tensor
-        )
+        name = "reduced-tp" + "-graphs" * has_graphs + "-fp8" * fp8
+        report = _verify(session, name, flags, shrinks_from=2 * tensor)
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
         yield from _memory_forecasts(report)
 

@@ -67,12 +67,19 @@ class MegatronModel:
     tp_overlap: bool = False
     ep_overlap: bool = False
     flex_dispatcher: bool = False
+    fp8_weights: bool = False
     node_gpus: int = 8
     """The number of GPUs in a node."""
     flops: float
     """The floating-point operations per second that a GPU sustains in training."""
     network_bytes: float
     """The bytes per second that a GPU sends to a GPU on another node."""
+
+    @property
+    def guest_weight_bytes(self) -> int:
+        """A guest's bytes per weight. It has both forms of weights that the job stores in FP8."""
+        # An FP8 weight and its transpose are as large as the 16-bit weight that they replace.
+        return self.weight_bytes * (2 if self.fp8_weights else 1)
 
     @property
     def recomputed_share(self) -> float:

@@ -10,10 +10,10 @@ costs no more than uneven shards would.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import gcd
+from math import gcd, lcm
 
 ALIGNMENT = 32
-"""Matmuls are fastest, and FP8 is possible, when the number of columns is a multiple of this."""
+"""Matmuls are fastest when the number of columns is a multiple of this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +38,8 @@ class Sizes:
     """The hidden size of the shared experts."""
     expert_parallel: int = 1
     expert_tensor: int = 1
+    alignment: int = 1
+    """The multiple that FP8 needs in each rank's MLP columns and tokens, whatever it costs."""
 
 
 def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
@@ -61,11 +63,11 @@ def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
         tensor=degree,
         heads=groups * whole.heads // (whole.query_groups * copies),
         query_groups=groups,
-        ffn=_aligned(whole.ffn, whole.tensor, degree),
-        sequence=_aligned(whole.sequence, whole.tensor, degree),
+        ffn=_aligned(whole.ffn, whole.tensor, degree, whole.alignment),
+        sequence=_aligned(whole.sequence, whole.tensor, degree, whole.alignment),
         experts=_round_up(whole.experts, expert_parallel),
-        expert_ffn=_aligned(whole.expert_ffn, whole.expert_tensor, expert_tensor),
-        shared_ffn=_aligned(whole.shared_ffn, whole.tensor, degree),
+        expert_ffn=_aligned(whole.expert_ffn, whole.expert_tensor, expert_tensor, whole.alignment),
+        shared_ffn=_aligned(whole.shared_ffn, whole.tensor, degree, whole.alignment),
         expert_parallel=expert_parallel,
         expert_tensor=expert_tensor,
     )
@@ -96,18 +98,19 @@ def key_copies(whole: Sizes, degree: int) -> int:
     return 1 if degree == whole.tensor else min(choices, key=work)
 
 
-def _aligned(size: int, parts_before: int, parts: int) -> int:
+def _aligned(size: int, parts_before: int, parts: int, needed: int = 1) -> int:
     """Round the model dimension `size` up so that it divides into `parts` equal shards.
 
     `parts_before` is the number of shards before a failure. The new shard size keeps the
-    power-of-two alignment of the old one, as far as that needs little padding.
+    power-of-two alignment of the old one, as far as that needs little padding. If the shards
+    are cut anew, it is also a multiple of `needed`.
     """
     if size % parts == 0 and parts_before % parts == 0:
         return size
     part = size // parts_before
     # At most an eighth of a shard, but at least 2: Megatron warms SwiGLU up on half its columns.
     affordable = max(2, 1 << (part // 16).bit_length())
-    return _round_up(size, parts * gcd(ALIGNMENT, part, affordable))
+    return _round_up(size, parts * lcm(needed, gcd(ALIGNMENT, part, affordable)))
 
 
 def _round_up(size: int, multiple: int) -> int:

@@ -198,6 +198,9 @@ def install():
             cudaHostRegister=host_register,
             cudaHostUnregister=host_unregister,
             cudaMemGetInfo=lambda _: (MEMORY.free, MEMORY.total),
+            # As without Nsight, --profile has no effect.
+            cudaProfilerStart=lambda: CudaError(0),
+            cudaProfilerStop=lambda: CudaError(0),
         ),
         # There are no CUDA graphs, and nothing listens to NVTX.
         _CUDAGraph=type("_CUDAGraph", (), {}),

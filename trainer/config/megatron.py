@@ -79,6 +79,10 @@ class ModelSizesConfig(Settings):
     """The tensor-parallel size of the experts."""
     sequence_parallel: bool = False
     """The script's `--sequence-parallel`."""
+    alignment: int = Field(default=1, ge=1, le=LARGEST)
+    """The multiple to which a guest pads each rank's MLP columns and tokens for FP8."""
+    fp8_weights: bool = False
+    """The script's `--fp8-param-gather`."""
     gradient_bytes: int = Field(default=4, ge=2, le=4)
     """Bytes per gradient element."""
     optimizer_bytes: int = Field(default=12, ge=0, le=100)

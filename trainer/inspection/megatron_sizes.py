@@ -30,6 +30,7 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
         "mlp_matrices": 3 if args.swiglu or flags.get("quick_geglu") else 2,
         "sequence_parallel": bool(args.sequence_parallel),
         "untied_output": _is_untied(flags),
+        "fp8_weights": bool(flags.get("fp8_param_gather")),
         "tp_overlap": bool(flags.get("tp_comm_overlap")),
     }
     if args.num_experts:

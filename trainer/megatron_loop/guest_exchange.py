@@ -121,6 +121,7 @@ class GuestExchange(GuestCheck):
         self._gives_orders = assignment.rank == 0
         # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
         self._has_indexes = bool(assignment.snapshots.holders)
+        self._shards: Shards
         self._buffers: Buffers
         self._sums: Sums
         self._weights: AllAtOnce
@@ -149,12 +150,12 @@ class GuestExchange(GuestCheck):
             self._order(self._state.iteration)
         model = self._state.model
         self._constants = script.Constants(model) if self._gives_orders else None
-        shards, self._buffers, self._sums = Shards(model), Buffers(model), Sums(model)
+        self._shards, self._buffers, self._sums = Shards(model), Buffers(model), Sums(model)
         flows = {
-            FROZEN: shards.given(trained=False),
-            WEIGHTS: shards.given(),
+            FROZEN: self._shards.given(trained=False),
+            WEIGHTS: self._shards.given(),
             BUFFERS: self._buffers.given(),
-            GRADIENTS: shards.taken(of_gradient=True),
+            GRADIENTS: self._shards.taken(of_gradient=True),
             SUMS: self._sums.taken(),
         }
         link, routes = self._rendezvous.connect(flows)
@@ -166,6 +167,7 @@ class GuestExchange(GuestCheck):
         """Tell reduced-TP replicas to run the step, and send them the weights asynchronously."""
         self._order(step)
         self._buffers.collect(self._state.loss_scale)
+        self._shards.dequantize()
         self._weights.send()
         self._is_receiving = False
 

@@ -167,7 +167,7 @@ def guest_bytes(shape: JobShape, size: GuestSize) -> int:
     if (model := rules_of(shape).model) is None:
         return 0
     parameters = sum(_load(shape, size).parameters)
-    return round((model.weight_bytes + model.gradient_bytes) * parameters) + STAGING_BYTES
+    return round((model.guest_weight_bytes + model.gradient_bytes) * parameters) + STAGING_BYTES
 
 
 def whole_peak(
@@ -185,7 +185,7 @@ def guest_peak(shape: JobShape, size: GuestSize, group: int = 0) -> int:
     profile, load = _profile(shape), _load(shape, size)
     per_parameter = profile.other_state / sum(_load(shape).parameters)
     if (model := rules_of(shape).model) is not None:
-        per_parameter += model.weight_bytes + profile.trained * model.gradient_bytes
+        per_parameter += model.guest_weight_bytes + profile.trained * model.gradient_bytes
     state = per_parameter * sum(load.parameters) + STAGING_BYTES
     activations = profile.activations * _activations(shape, load, Schedule(inf, group))
     return round(profile.outside + _link_bytes(1) + state + activations)

@@ -74,8 +74,9 @@ def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path)
     job, output = dry_run(tmp_path, options, *flags)
     assert job["script"]["fallback"] and "1 guest at TP3" in output
     assert "# On this machine, --transformer-impl transformer_engine needs" in output
-    _, output = dry_run(tmp_path, options, *flags, "--bf16 --fp8-format hybrid")
-    assert "Reduced TP is not used: --fp8-recipe delayed" in output
+    fp8 = "--bf16 --fp8-format hybrid --kv-channels 4"
+    job, _ = dry_run(tmp_path, options, *flags, fp8)
+    assert job["megatron"]["guests"]["degrees"] == [1, 2, 4]
 
 
 def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):

@@ -99,3 +99,11 @@ def test_megatron_can_divide_the_padded_sizes(tensor, expert_tensor, groups, rep
     assert own.experts % own.expert_parallel == own.expert_ffn % own.expert_tensor == 0
     assert own.expert_parallel > 1 or own.expert_tensor == degree
     assert own.heads >= 16 and own.ffn >= 1000 and own.experts >= 8 and own.expert_ffn >= 512
+
+
+@given(st.sampled_from([16, 32, 128]), st.integers(1, 40), st.integers(1, 8))
+def test_padded_shards_keep_the_alignment_of_fp8(alignment, blocks, degree):
+    size = 8 * blocks * alignment
+    own = padded(Sizes(8, 16, 8, size, size, 8, size, size, 1, 8, alignment), degree)
+    for it in own.ffn, own.sequence, own.expert_ffn, own.shared_ffn:
+        assert it % (degree * alignment) == 0 and it >= size

@@ -12,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 
 from everstep.ntp.layout.guest_routes import Block, Box, boxes_of
 from everstep.ntp.sync.guest_link import Held
+from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.errors import GuestUnfit
 from everstep.trainer.megatron_loop.snapshot_layout import divide
 
@@ -48,8 +50,7 @@ class _Shard:
     is_main: bool
 
     def held(self, elements: range, of_gradient: bool) -> Iterator[Held]:
-        parameter: Any = self.parameter
-        values = (parameter.main_grad if of_gradient else parameter).detach()
+        values = self._values(of_gradient).detach()
         row = values[0].numel()
         for first, block in self.rows:
             whole = Box((0,) * values.ndim, block.box.shape)
@@ -58,6 +59,14 @@ class _Shard:
                 name = f"{block.name} {values.dtype}"
                 part = block._replace(name=name, box=box.moved(block.box.start))
                 yield Held(part, values[first:][box.slices_in(whole)])
+
+    def _values(self, of_gradient: bool) -> Any:
+        parameter: Any = self.parameter
+        if of_gradient:
+            return parameter.main_grad
+        if not fp8.is_quantized(parameter):
+            return parameter
+        return fp8.staging_area(parameter) if parameter.requires_grad else parameter.dequantize()
 
 
 class Shards:
@@ -68,6 +77,19 @@ class Shards:
 
     def __init__(self, model: Sequence[Any], key_copies: int = 1) -> None:
         self._shards = [s for n, chunk in enumerate(model) for s in _shards(n, chunk, key_copies)]
+        sent = (shard.parameter for shard in self._shards if shard.is_main and shard.elements)
+        self._staged = [
+            (it, fp8.staging_area(it)) for it in sent if it.requires_grad and fp8.is_quantized(it)
+        ]
+
+    @torch.no_grad()
+    def dequantize(self) -> None:
+        """Update the slices that `given` has returned for FP8 weights. Call it between steps.
+
+        This rank's optimizer shard is current even before Megatron has gathered the others.
+        """
+        for parameter, area in self._staged:
+            area.copy_(parameter.dequantize())
 
     def taken(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
         """Return the slices of the `trained` or the frozen parameters that this rank receives."""
@@ -101,12 +123,12 @@ def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
     # With this, each layer, expert and half of a gated MLP is a tensor of its own.
     metadata = {"singleton_local_shards": True, "dp_cp_group": dense}
     saved = {
-        entry.data.data_ptr(): entry
+        _address(entry.data): entry
         for entry in model.sharded_state_dict(metadata=metadata).values()
         if isinstance(getattr(entry, "data", None), Tensor)
     }
     for name, parameter in model.named_parameters():
-        entry = saved.get(parameter.data_ptr())
+        entry = saved.get(_address(parameter))
         if entry is None or entry.data.shape != parameter.shape or not parameter.ndim:
             raise GuestUnfit(f"the model's sharded_state_dict does not say how {name} is sharded")
         rows = list(_saved_rows(number, entry))
@@ -116,6 +138,11 @@ def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
         elements, parts = reduced.get(parameter, (range(parameter.numel()), 1))
         copy, copies = group.rank() // parts, group.size() // parts
         yield _Shard(parameter, rows, elements, copy, copies, entry.replica_id[1] == 0)
+
+
+def _address(weight: Tensor) -> int:
+    """Identify a weight. An FP8 tensor only wraps its data, and has no pointer of its own."""
+    return id(weight) if fp8.is_quantized(weight) else weight.data_ptr()
 
 
 def _optimizer_shards(chunk: Any) -> Iterator[tuple[Tensor, tuple[range, int]]]:

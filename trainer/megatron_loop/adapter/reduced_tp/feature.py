@@ -27,7 +27,7 @@ REDUCED_TP: Final = Feature(
         Vocabulary: {f"{_GPT}.__init__(vocab_size)": Vocabulary.build},
         # In a guest.
         PaddedModel: {
-            f"{_GPT}.__init__(vocab_size)": PaddedModel.build,
+            f"{_GPT}.__init__(config, vocab_size)": PaddedModel.build,
             f"{_GPT}.forward(input_ids, attention_mask, labels, loss_mask)": PaddedModel.forward,
             f"{_ROUTER}.__init__(config)": PaddedModel.build_router,
             f"{_ROUTER}.forward(input, padding_mask)": PaddedModel.route,
@@ -42,6 +42,7 @@ REDUCED_TP: Final = Feature(
         f"{_ROUTER}._maintain_float32_expert_bias",
         f"{_ROUTER}.local_tokens_per_expert",
         f"{_GPT}.compute_language_model_loss(labels, logits)",
+        "megatron.core.fp8_utils:is_float8tensor",
         "megatron.core.tensor_parallel:model_parallel_cuda_manual_seed",
         *in_module(
             "megatron.core.distributed.param_and_grad_buffer",

@@ -13,9 +13,9 @@ from typing import Any
 
 from everstep.ntp.layout.padding import Sizes, padded
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import given_flags, why_not
+from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 
 _NOT_GPT = "builds a model that is not a GPTModel"
-_QUANTIZED = "keeps weights in a form that cannot be resharded"
 _INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"
 
 # The arguments that forbid guests, with the reasons. Not every version has all of them.
@@ -27,8 +27,8 @@ _FLAGS = {
     "decoder_seq_length": "is for T5 and vision-language models, which are not GPTModels",
     "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
     "use_megatron_fsdp": "leaves no rank with unsharded weights to send to a guest",
-    "fp8_param_gather": _QUANTIZED,
-    "fp4_param_gather": _QUANTIZED,
+    "reuse_grad_buf_for_mxfp8_param_ag": "updates the weights too late to send them to a guest",
+    "fp4_param_gather": "keeps weights in a form that cannot be resharded",
     "qk_clip": "would miss the attention logits of a guest's samples",
     "save_wgrads_interval": "would save gradients that lack a guest's part",
     "export_kd_teacher_load": "loads a teacher, which a guest would lack",
@@ -69,6 +69,7 @@ def sizes_of(args: Namespace) -> Sizes:
         shared_ffn=args.moe_shared_expert_intermediate_size or 0,
         expert_parallel=args.expert_model_parallel_size,
         expert_tensor=args.expert_tensor_parallel_size or tensor,
+        alignment=fp8.alignment(vars(args)),
     )
 
 
@@ -82,9 +83,6 @@ def why_no_guests(args: Namespace) -> str:
         return f"--tokenizer-type {tokenizer} is for BERT and T5, which are not GPTModels"
     if not found and _is_layer_wise(flags):
         return "the layer-wise distributed optimizer has no shards for a guest's gradients"
-    if not found and flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
-        # A guest would begin with scales of 1, at which small gradients become zero.
-        return "--fp8-recipe delayed scales by a history of all replicas, which a guest would lack"
     return found
 
 
@@ -131,8 +129,27 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
         yield "multi-token prediction divides the hidden size among the ranks"
     if args["multi_latent_attention"] and args["transformer_impl"] == "local":
         yield "without Transformer Engine, the down projections of MLA are divided evenly"
+    if args.get("fp8"):
+        yield from _fp8_obstacles(args, padded(whole, degree))
     if whole.experts and padded(whole, degree).sequence != whole.sequence:
         yield from _router_obstacles(args)
+
+
+def _fp8_obstacles(args: dict[str, Any], own: Sizes) -> Iterator[str]:
+    """Yield the attention projections that FP8 cannot multiply. Only whole heads are padded."""
+    heads, groups = own.heads // own.tensor, own.query_groups // own.tensor
+    if args["multi_latent_attention"]:
+        keys, values = args["qk_head_dim"], args["v_head_dim"]
+        widths = [heads * it for it in (keys + args["qk_pos_emb_head_dim"], keys + values, values)]
+    else:
+        widths = [it * args["kv_channels"] for it in (heads, heads + 2 * groups)]
+    multiple = 32 if args.get("fp8_recipe") == "mxfp8" else 16
+    for width in widths:
+        if width % multiple:
+            yield (
+                f"at TP{own.tensor}, an attention projection has {width} columns per rank, and FP8 "
+                f"needs a multiple of {multiple}"
+            )
 
 
 def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:

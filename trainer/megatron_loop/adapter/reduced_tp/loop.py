@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, Protocol
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
@@ -204,7 +205,8 @@ class GuestLoop:
 
 def overrides(args: dict[str, Any]) -> dict[str, Any]:
     """Return the arguments, other than sizes, that replace the script's `args` in a guest."""
+    changed = _CHANGED | fp8.guest_flags(args)
     if args["moe_token_dispatcher_type"] == "flex":
         # The flex dispatcher has kernels only for some numbers of ranks.
-        return _CHANGED | {"moe_token_dispatcher_type": "alltoall"}
-    return _CHANGED
+        changed["moe_token_dispatcher_type"] = "alltoall"
+    return changed

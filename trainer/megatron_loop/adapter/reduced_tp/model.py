@@ -22,6 +22,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from everstep.ntp.layout.padding import Sizes, key_copies, padded, padded_vocabulary
+from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
     degrees_of,
     sizes_of,
@@ -111,6 +112,8 @@ class PaddedModel:
     def build(self, call: Call) -> None:
         from megatron.core import parallel_state
 
+        if kept := ", ".join(fp8.guest_flags(vars(call.arguments["config"]))):
+            raise GuestUnfit(f"a guest must change {kept}, which the script sets without the flags")
         real = self._get_vocabulary()
         rows = call.arguments["vocab_size"] = padded_vocabulary(
             real, self._full.tensor, self._degree

@@ -6,8 +6,11 @@ import pytest
 from megatron_cluster import Cluster
 from megatron_jobs import MegatronJob, llama
 
+from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import GuestSize
 from everstep.elastic.planning.megatron.memory import (
+    STAGING_BYTES,
+    guest_bytes,
     guest_peak,
     largest_group,
     largest_guest_group,
@@ -53,6 +56,13 @@ def test_a_job_may_only_scale_down_as_far_as_its_measured_peak_allows():
 
 def test_frozen_weights_have_no_optimizer_shards_that_could_grow():
     assert whole_peak(measured(1, resting=STATE * 2 // 9), 1) == pytest.approx(79 * GB)
+
+
+def test_fp8_parameter_gather_costs_a_guest_two_more_bytes_per_weight():
+    gathered = SHAPE.with_megatron(model=replace(rules_of(SHAPE).model, fp8_weights=True))
+    size = GuestSize(1, 7)
+    weights = (guest_bytes(SHAPE, size) - STAGING_BYTES) / (2 + 4)
+    assert guest_peak(gathered, size) - guest_peak(SHAPE, size) == pytest.approx(2 * weights)
 
 
 def test_a_guest_gets_the_largest_group_that_fits():

@@ -1,0 +1,84 @@
+"""A guest changes an FP8 job about as much as another TP degree changes stock Megatron's."""
+
+import pytest
+import torch
+
+from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, degrees, shorten_messages
+from tests.gpu.megatron_loop.jobs import kill, run_job
+from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED, samples
+from tests.gpu.stock_megatron import results
+
+MARGIN = 3
+"""The tolerance, as a multiple of the difference between two stock runs, which is itself noisy."""
+JOB = f"""{FLAGS} {SHARDED} --bf16 --sequence-parallel
+--tensor-model-parallel-size 2 --kv-channels 16 --seq-length 32 --max-position-embeddings 128
+--eval-interval 5 --train-iters 7"""
+ONE_STEP = "--exit-interval 1 --save saved --save-interval 1 --no-save-optim"
+TP1 = "--tensor-model-parallel-size 1"
+GATHER = "--fp8-param-gather"
+HISTORY = "--fp8-amax-history-len 16 --fp8-amax-compute-algo max"
+BLOCKWISE = "--fp8-recipe blockwise --hidden-size 128 --kv-channels 64 --lr 0.002"
+TP3 = "--tensor-model-parallel-size 3 --num-attention-heads 3 --ffn-hidden-size 48 --seq-length 48"
+"""Without FP8, each of a guest's two ranks would get 24 columns and tokens."""
+QUICK = {"delayed, gathered": f"{HISTORY} {GATHER}"}
+SLOW = {
+    "delayed, defaults": "",
+    "current": "--fp8-recipe tensorwise",
+    "current, gathered, frozen": f"--fp8-recipe tensorwise {GATHER} --freeze linear_fc1",
+    "blockwise": BLOCKWISE,
+    "blockwise, gathered": f"{BLOCKWISE} {GATHER}",
+    "precision-aware": f"{HISTORY} {GATHER} --use-precision-aware-optimizer --exp-avg-dtype bf16",
+    "padded": f"{HISTORY} {GATHER} {TP3} --vocab-size 95",
+}
+
+
+def differences(losses, norms, weights, stock, names):
+    """The largest differences from `stock` in loss and gradient norm, and the weights' distance."""
+    steps, theirs = stock.steps.values(), stock.ranks[0].weights
+    apart = torch.cat([(weights[name].float() - theirs[name].float()).flatten() for name in names])
+    return {
+        "loss": max(abs(a - b) for a, b in zip(losses, stock.losses, strict=True)),
+        "norm": max(abs(a / b.grad_norm - 1) for a, b in zip(norms, steps, strict=True)),
+        "weights": apart.norm().item(),
+    }
+
+
+def check_within_noise(job, stock, at_other_tp):
+    """Assert that the job is at most `MARGIN` times as far from `stock` as `at_other_tp` is."""
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    weights = at_other_tp.ranks[0].weights
+    unsharded = [n for n, it in stock.ranks[0].weights.items() if it.shape == weights[n].shape]
+    norms = [step.grad_norm for step in at_other_tp.steps.values()]
+    noise = differences(at_other_tp.losses, norms, weights, stock, unsharded)
+    losses, norms = ([line[key] for line in job.run.steps] for key in ("loss", "grad_norm"))
+    found = differences(losses, norms, job.ranks.ranks[0].weights, stock, unsharded)
+    print(f"Between stock runs: {noise}\nWith a guest: {found}")
+    assert all(found[key] <= MARGIN * noise[key] for key in noise)
+    assert not results.reports_beyond(stock, job.reports)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [pytest.param(flags, id=name) for name, flags in QUICK.items()]
+    + [pytest.param(flags, id=name, marks=pytest.mark.chaos) for name, flags in SLOW.items()],
+)
+def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
+    tensor, options = 3 if TP3 in flags else 2, {"script": SCRIPT, "transformer_engine": True}
+    # Each TP degree would initialize other weights.
+    first = stock(JOB, flags.replace(GATHER, ""), ONE_STEP, TP1, **options).folder / "saved"
+    flags = f"{JOB} --fp8-format hybrid {flags} --pretrained-checkpoint {first}"
+    job = run_job(
+        tmp_path,
+        flags,
+        gpus=2 * tensor,
+        faults=[kill(3, "forward", 1)],
+        settings=SETTINGS,
+        patches=[shorten_messages],
+        **options,
+    )
+    assert degrees(job)[1:] == [[tensor, tensor - 1]], job.run.output
+    assert {entry["outcome"] for entry in job.entries("recovery_checked")} == {"verified"}
+    reference = stock(flags, ranks=2 * tensor, **options)
+    at_tp1 = stock(flags, TP1, ranks=2, **options)
+    check_within_noise(job, reference, at_tp1)
+    assert samples(job) == samples(reference)

@@ -1,0 +1,49 @@
+"""What a guest does differently in a job that computes in FP8.
+
+FP8 scales belong to a shard and, with delayed scaling, to earlier steps. A guest has other shards
+and keeps no state, so it receives its weights in the model's dtype and computes every scale from
+the tensor at hand. Its linear layers still multiply in FP8.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from torch import Tensor
+
+_BLOCKS: Final = {"mxfp8": 32, "blockwise": 128}
+"""The number of rows or columns that share a scale, by recipe."""
+
+
+def alignment(flags: Mapping[str, Any]) -> int:
+    """Return the multiple to which a guest pads each rank's MLP columns and tokens."""
+    return _BLOCKS.get(flags.get("fp8_recipe", ""), 16) if flags.get("fp8") else 1
+
+
+def guest_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that a guest changes in Megatron's arguments, or in one of its configs."""
+    # FP8 attention keeps an amax history even with current scaling.
+    off = "fp8_param_gather", "fp8_param", "fp8_dot_product_attention", "fp8_multi_head_attention"
+    changed: dict[str, Any] = {name: False for name in off if flags.get(name)}
+    if flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
+        # An empty history gives scales of 1, at which small gradients become zero.
+        changed["fp8_recipe"] = "tensorwise"
+    return changed
+
+
+def is_quantized(tensor: Tensor) -> bool:
+    """Return whether a weight is stored in FP8, as with --fp8-param-gather."""
+    from megatron.core.fp8_utils import is_float8tensor
+
+    return bool(is_float8tensor(tensor))
+
+
+def staging_area(parameter: Any) -> Tensor:
+    """Return the tensor from which a trained FP8 `parameter` is sent, once it is dequantized.
+
+    This is the memory of its gradient, which is unused from the optimizer step until the next
+    `train_step` zeroes it.
+    """
+    memory: Tensor = parameter.main_grad.view(-1).view(parameter.dtype)
+    return memory[: parameter.numel()].view(parameter.shape)
