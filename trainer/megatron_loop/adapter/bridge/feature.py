@@ -96,7 +96,9 @@ BRIDGE_FEWER_REPLICAS: Final = Feature(
             "global_batch_size, micro_batch_size, dataloader_type)": FullJob.build_loader,
             f"{_DATA}.loaders:build_train_valid_test_data_loaders": FullJob.build_loaders,
             f"{_DATA}.batch_utils:prepare_finetuning_batch(num_microbatches)": FullJob.split_batch,
-            f"{_TRAINING}.eval:prepare_finetuning_batch(num_microbatches)": FullJob.split_batch,
+            f"{_TRAINING}.eval:prepare_finetuning_batch(num_microbatches)": (
+                FullJob.split_evaluation_batch
+            ),
             f"{_TRAINING}.train:_num_batches_read_on_skip(cfg)": FullJob.batches_to_skip,
         },
         Padding: {f"{_TRAINING}.eval:get_forward_backward_func": Padding.schedule},

@@ -85,6 +85,11 @@ class FullJob:
         given["num_microbatches"] = self._replicas().padded_count(given["num_microbatches"])
         return call()
 
+    def split_evaluation_batch(self, call: Call) -> Any:
+        given, replicas = call.arguments, self._replicas().evaluating
+        given["num_microbatches"] = replicas.padded_count(given["num_microbatches"])
+        return call()
+
     def batches_to_skip(self, call: Call) -> Any:
         count = call()
         is_whole = call.arguments["cfg"].dataset.dataloader_type == "batch"
