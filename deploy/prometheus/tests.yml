@@ -182,9 +182,9 @@ tests:
       - {series: 'everstep_snapshot_copies{job="fires"}', values: '2x35'}
       - {series: 'everstep_snapshot_interval_steps{job="nearly"}', values: '1x5 2.5x10 1.1x20'}
       - {series: 'everstep_snapshot_copies{job="nearly"}', values: '2x35'}
-      - {series: 'everstep_snapshot_interval_steps{job="on purpose"}', values: '5x35'}
-      - {series: 'everstep_snapshot_copies{job="on purpose"}', values: '2x35'}
-      - {series: 'everstep_snapshot_overhead_limited{job="on purpose"}', values: '1x35'}
+      - {series: 'everstep_snapshot_interval_steps{job="spaced"}', values: '5x35'}
+      - {series: 'everstep_snapshot_copies{job="spaced"}', values: '2x35'}
+      - {series: 'everstep_snapshot_overhead_limited{job="spaced"}', values: '1x35'}
     promql_expr_test:
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepSnapshotsRare"})
         eval_time: 30m
