@@ -17,7 +17,8 @@ import time
 from collections import deque
 from collections.abc import Iterator
 
-QUEUE_SECONDS = 0.05
+QUEUE_SECONDS = 0.2
+"""Far less than a lease, but enough to keep a link busy while a loaded host delays the sender."""
 AVERAGE_SECONDS = 2.0
 """The period of that average. In a short one, a burst would look like an otherwise idle link."""
 LEAST_BYTES = 16 << 10
