@@ -15,7 +15,13 @@ from tests.gpu.megatron_loop.jobs import run_job
 from tests.released.checks import steps_of
 
 RUNS = sorted(Path(__file__).parents[2].glob("released/*/megatron_loop"))
-ORIGINAL_FOLDER = "/tmp/release/megatron_loop"
+
+
+def copy_of(stored, tmp_path):
+    folder = shutil.copytree(stored, tmp_path / "release")
+    for path in folder / "run/config.yaml", folder / "run/journal.jsonl":
+        path.write_text(path.read_text().replace(f"/tmp/release/{stored.name}", str(folder)))
+    return folder
 
 
 @pytest.mark.parametrize("stored", RUNS, ids=lambda path: path.parent.name)
@@ -23,9 +29,7 @@ ORIGINAL_FOLDER = "/tmp/release/megatron_loop"
     ("source", "step"), [("snapshot", 7), pytest.param("checkpoint", 4, marks=pytest.mark.chaos)]
 )
 def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored, source, step):
-    folder = shutil.copytree(stored, tmp_path / "release")
-    for path in folder / "run/config.yaml", folder / "run/journal.jsonl":
-        path.write_text(path.read_text().replace(ORIGINAL_FOLDER, str(folder)))
+    folder = copy_of(stored, tmp_path)
     if source == "checkpoint":
         shutil.rmtree(folder / "saved/everstep")
     flags = (stored / "focal.args").read_text()
@@ -45,10 +49,9 @@ def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored,
 
 @pytest.mark.chaos
 def test_a_snapshot_with_dequantized_fp8_weights_resumes(stock, tmp_path):
-    release = Path(__file__).parents[2] / "released/1b928f8"
-    folder = shutil.copytree(release / "megatron_fp8", tmp_path / "release")
+    folder = copy_of(Path(__file__).parents[2] / "released/1b928f8/megatron_fp8", tmp_path)
     flags = (folder / "focal.args").read_text()
-    options = {"script": release / "megatron_loop/pretrain_focal.py", "transformer_engine": True}
+    options = {"script": folder / "pretrain_focal.py", "transformer_engine": True}
 
     job = run_job(folder, flags, **options)
 
