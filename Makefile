@@ -155,6 +155,7 @@ bench: $(KUBE_STAMP) $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ##
 	$(BIN)/python -m benchmarks.kubernetes
 	$(BIN)/python -m benchmarks.checkpoint
 	$(call path) $(CONDA)/bin/python -m benchmarks.snapshot
+	$(call path) $(CONDA)/bin/python -m benchmarks.host_time
 	$(BIN)/python -m benchmarks.scale
 	$(BIN)/python -m benchmarks.all_reduce
 	$(BIN)/python -m benchmarks.overhead

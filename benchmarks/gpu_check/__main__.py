@@ -140,6 +140,7 @@ def _checks() -> dict[str, Check]:
         nvlink,
         precisions,
         profiles,
+        snapshot_buffers,
     )
 
     return {
@@ -176,6 +177,7 @@ def _checks() -> dict[str, Check]:
         ),
         "Megatron's loop, guest": megatron_loop.reduced_tp,
         "guest with delayed scaling": partial(megatron_loop.reduced_tp, fp8=True),
+        "snapshot buffers": snapshot_buffers.pinning,
         "NVLink domain": nvlink.domains,
         "Megatron's loop, spare node": nvlink.spare_node,
         "Megatron's loop, demo": demo.on_real_gpus,

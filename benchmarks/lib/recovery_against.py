@@ -64,7 +64,7 @@ def compare(commit: str, names: Sequence[str], runs: int, limit_seconds: float) 
     title = f"Seconds from SIGKILL to the next committed step, medians of {rounds * len(PHASES)}"
     table = Table("job", "version", *PARTS, "total", "ratio", "target", title=title)
     with scratch_folder() as scratch:
-        checkouts = {commit: _export(commit, scratch / "checkout"), OURS: ROOT}
+        checkouts = {commit: export(commit, scratch / "checkout"), OURS: ROOT}
         for name in names:
             job = JOBS[name]
             found: dict[str, list[PhasedRecovery]] = {version: [] for version in checkouts}
@@ -88,7 +88,8 @@ def compare(commit: str, names: Sequence[str], runs: int, limit_seconds: float) 
     return table
 
 
-def _export(commit: str, folder: Path) -> Path:
+def export(commit: str, folder: Path) -> Path:
+    """Write the files of a commit into a new `folder`, and return that."""
     folder.mkdir()
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:

@@ -10,6 +10,8 @@ from torch import Tensor
 
 POLL_SECONDS = 0.002
 
+_streams: dict[object, torch.cuda.Stream] = {}
+
 
 class HostCopies:
     """Asynchronous host copies of the current values of small `tensors`, made on `stream`.
@@ -41,8 +43,11 @@ class HostCopies:
 
 
 def current_stream() -> torch.cuda.Stream:
-    """Return the current CUDA stream. torch is several times slower if it must find the device."""
-    return torch.cuda.current_stream(torch.cuda.current_device())
+    """Return the current CUDA stream. torch's function takes a dozen Python calls to build one."""
+    device = torch.cuda.current_device()
+    if (key := torch._C._cuda_getCurrentStream(device)) not in _streams:
+        _streams[key] = torch.cuda.current_stream(device)
+    return _streams[key]
 
 
 def wait_for(event: torch.cuda.Event) -> None:

@@ -21,14 +21,11 @@ class Interruption:
 
     def __init__(self) -> None:
         self._came: Future[Any] = Future()
-
-    @property
-    def has_come(self) -> bool:
-        """Whether the rank was interrupted."""
-        return self._came.done()
+        self.has_come = False
 
     def set(self) -> None:
         """Interrupt the rank, unless that has been done."""
+        self.has_come = True
         with suppress(InvalidStateError):
             self._came.set_result(None)
 

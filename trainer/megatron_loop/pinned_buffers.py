@@ -13,6 +13,7 @@ import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -120,7 +121,7 @@ def release() -> None:
 
 
 def _numa_node_of(gpu: int) -> int | None:
-    found = torch.cuda.get_device_properties(gpu)
+    found: Any = torch.cuda.get_device_properties(gpu)
     if not hasattr(found, "pci_bus_id"):
         return None
     return numa_nodes.node_of(

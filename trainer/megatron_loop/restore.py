@@ -170,7 +170,7 @@ def _padded(tensor: Tensor) -> int:
 def _batches(pieces: Sequence[_Segment]) -> Iterator[list[_Segment]]:
     batch: list[_Segment] = []
     size = 0
-    for offset, into in pieces:
+    for offset, into in sorted(pieces, key=lambda piece: piece.offset):
         elements = BATCH_BYTES // into.itemsize
         for number, part in enumerate(into.split(elements)):
             if size + part.nbytes > BATCH_BYTES:

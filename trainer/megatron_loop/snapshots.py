@@ -32,7 +32,6 @@ from everstep.trainer.megatron_loop import pinned_buffers
 from everstep.trainer.megatron_loop.host_copies import HostCopies, current_stream, wait_for
 from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshot_layout import (
-    WEIGHT,
     Entry,
     Index,
     Region,
@@ -43,6 +42,12 @@ from everstep.trainer.megatron_loop.snapshot_layout import (
     view_of,
 )
 from everstep.trainer.megatron_loop.state_entries import StateUnsupported
+from everstep.trainer.megatron_loop.weight_check import (
+    WeightCheck,
+    is_checked,
+    sum_of,
+    weights_first,
+)
 
 PIECE_SECONDS = 0.001
 """The interval at which the copy thread checks whether part of a snapshot has reached host memory.
@@ -117,13 +122,12 @@ class SmallState:
 class _Slot:
     """A buffer of pinned host memory that holds one snapshot of this rank's training state.
 
-    `views` has a view into the buffer for each saved tensor slice. `pieces` groups the views for
-    copying.
+    `pieces` has views into the buffer for the saved tensor slices, grouped for copying.
     """
 
     mapped: mmap.mmap
     whole: Tensor
-    views: list[Tensor]
+    check: WeightCheck
     pieces: list[list[Tensor]]
 
 
@@ -195,7 +199,7 @@ class Snapshots:
     def check_weights(self, step: int) -> None:
         """Raise WeightsNotFinite immediately if a weight is not finite. This waits for the GPU."""
         weights = self._state.weights()
-        sums = {name: _sum(weight).cuda() for name, weight in weights if _is_weight(WEIGHT, weight)}
+        sums = {name: sum_of(weight).cuda() for name, weight in weights if is_checked(weight.dtype)}
         totals = torch.stack([*sums.values()]).tolist() if sums else ()
         for name, total in zip(sums, totals, strict=True):
             if not math.isfinite(total):
@@ -276,7 +280,9 @@ class Snapshots:
             self._slots.clear()
         pinned_buffers.OF_PROCESS.pause_pinning()
         slot = self._slot(number)
-        with torch.cuda.stream(self._stream), torch.no_grad():
+        # This thread uses no other stream, so it need not switch back.
+        torch.cuda.set_stream(self._stream)
+        with torch.no_grad():
             self._stream.wait_event(updated)
             for targets, sources in zip(slot.pieces, self._pieces, strict=True):
                 # Training's small copies would wait for everything queued on the same copy engine.
@@ -288,7 +294,7 @@ class Snapshots:
         return event
 
     def _update_layout(self) -> None:
-        regions = self._state.regions()
+        regions = weights_first(self._state.regions())
         self._pieces = in_segments(region.values for region in regions)
         self._entries, self._end_of_regions = lay_out(regions)
         self._encoded = msgspec.msgpack.encode(self._entries)
@@ -314,20 +320,19 @@ class Snapshots:
     def _laid_out(self, mapped: mmap.mmap) -> _Slot:
         whole = torch.frombuffer(mapped, dtype=torch.uint8)
         views = [view_of(entry, whole) for entry in self._entries]
-        return _Slot(mapped, whole, views, in_segments(views))
+        return _Slot(mapped, whole, WeightCheck(self._entries, whole), in_segments(views))
 
     def _await_copies(
         self, number: int, launched: Future[torch.cuda.Event], copies: HostCopies
-    ) -> tuple[list[tuple[Entry, Tensor]], bytes, dict[str, Tensor], list[Entry]]:
+    ) -> tuple[WeightCheck, bytes, dict[str, Tensor], list[Entry]]:
         wait_for(launched.result())
-        placed = list(zip(self._entries, self._slots[number].views, strict=True))
         tensors = copies.result()
         # An aborted all-gather of the next step may have written into what was being copied.
         self._interruption.check()
         for entry in self._bulky:
             view_of(entry, self._slots[number].whole).copy_(tensors.pop(entry.parameter).flatten())
         pinned_buffers.OF_PROCESS.resume_pinning()
-        return placed, self._encoded, tensors, self._bulky
+        return self._slots[number].check, self._encoded, tensors, self._bulky
 
     def _send(
         self,
@@ -337,12 +342,11 @@ class Snapshots:
         arrived: Future[Any],
         proof: Future[Any] | None,
     ) -> None:
-        placed, entries, tensors, bulky = arrived.result()
+        check, entries, tensors, bulky = arrived.result()
         if proof is not None:
             proof.result()
-        for entry, view in placed:
-            if _is_weight(entry.kind, view) and not math.isfinite(_sum(view).item()):
-                raise WeightsNotFinite(step, entry.parameter)
+        if (parameter := check.first_not_finite()) is not None:
+            raise WeightsNotFinite(step, parameter)
         values = _encoded(small.values, tensors, read_back=not self._was_read_back)
         self._was_read_back = True
         unreported = tuple(report.result() for report in small.unreported)
@@ -379,12 +383,3 @@ def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: b
                 "has objects that torch.load does not accept with weights_only"
             ) from error
     return file.getvalue()
-
-
-def _is_weight(kind: str, values: Tensor) -> bool:
-    return kind == WEIGHT and values.is_floating_point() and values.itemsize > 1
-
-
-def _sum(values: Tensor) -> Tensor:
-    """Sum a tensor to check it for NaN and infinity without allocating temporary memory."""
-    return values.sum(dtype=torch.float32)

@@ -87,15 +87,13 @@ class RankLog(ActivityLog):
         self.wait(now)
         self.waits_since = now
 
-    @contextmanager
-    def reading(self) -> Iterator[None]:
-        """Count the `with` block as time in the data loader, reading one microbatch."""
+    def read(self, microbatch: Callable[[], Any]) -> Any:
+        """Call the function that reads a `microbatch`, which counts as time in the data loader."""
         if threading.get_ident() != self._training_thread:
-            yield
-            return
+            return microbatch()
         self.reads_since = time.monotonic()
         try:
-            yield
+            return microbatch()
         finally:
             self.note_progress()
             self.reads_since = None
@@ -146,7 +144,7 @@ class Watch:
         self.interruption = Interruption()
         self._assignment, self._log.identity = assignment, identity_of(assignment)
         self._faults.follow(gpu, assignment)
-        self._waits = Waits(self._log.reading, self._step_returned)
+        self._waits = Waits(self._log.read, self._step_returned)
         self._in_step_since: float | None = None
         self.step = self._next_step = assignment.plan.resume_step
         self._steps_begun, self._has_nccl_failed = 0, False
@@ -180,7 +178,9 @@ class Watch:
         """Instrument the model chunks to measure the speed of the GPU."""
 
         def timed(work: Callable[[], Any], amount: int) -> Any:
-            return self._own_time.timed(partial(self._faults.slowed, self.step, work), amount)
+            if not self._faults.is_idle:
+                work = partial(self._faults.slowed, self.step, work)
+            return self._own_time.timed(work, amount)
 
         time_attention(chunks, timed)
 

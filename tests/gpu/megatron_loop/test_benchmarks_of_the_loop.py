@@ -71,7 +71,7 @@ def test_gpu_check_finds_a_hung_kernel_and_an_error_of_nccl(tmp_path):
 
 @pytest.mark.chaos
 def test_the_host_time_is_measured_with_a_thousand_tensors():
-    said = run("benchmarks.snapshot", "--only", "host-time")
+    said = run("benchmarks.host_time")
     assert int(re.search(r"(\d+) tensors", said)[1]) >= 1000
-    assert float(re.search(r"training thread, CPU time: ([\d.]+)", said)[1]) > 0
+    assert float(re.search(r"training thread +([\d.]+)", said)[1]) > 0
     assert "snapshot-copy" in said

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any
 from unittest.mock import patch
 
@@ -58,6 +59,8 @@ class Feature:
 
 _installed: set[Feature] = set()
 _patches: dict[tuple[object, str], Patch] = {}
+_known: list[tuple[Callable[[Any], object], Mapping[str, object], object]] = []
+"""For each module or class: what reads its patched names, its dict, and what they last held."""
 _attached: dict[type, object] = {}
 _replaced = ExitStack()
 
@@ -93,8 +96,25 @@ def follow_script() -> None:
     This runs before and after each hooked function, because a script may assign at any time, and
     nothing reports a write to a module's dict.
     """
+    try:
+        for read, held, known in _known:
+            if read(held) != known:
+                break
+        else:
+            return
+    except KeyError:
+        pass
     for function in _patches.values():
         function.follow_script()
+    _list_known()
+
+
+def _list_known() -> None:
+    by_owner: dict[object, dict[str, object]] = {}
+    for function in _patches.values():
+        for owner, name, known in function.known():
+            by_owner.setdefault(owner, {})[name] = known
+    _known[:] = [(read := itemgetter(*it), vars(owner), read(it)) for owner, it in by_owner.items()]
 
 
 def is_changed_by_script(text: str) -> bool:
@@ -143,3 +163,4 @@ def _patch_of(name: Name) -> Patch:
 def _activate() -> None:
     for function in _patches.values():
         function.activate(_attached)
+    _list_known()

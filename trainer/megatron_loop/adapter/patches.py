@@ -46,11 +46,14 @@ class Patch:
         self._assigned: dict[tuple[object, str], object] = {}
         """What each of the function's places held when it was last seen."""
         self._running = _Running()
+        self._is_idle = False
+        """Whether the function has no hooks in this plan, and has run `on_call` once."""
 
     def activate(self, attached: Mapping[type, object]) -> None:
         """Pass the function's calls through the permanent hooks and those of attached objects."""
         self._outer = _bound(self.declared, attached)
         self._inner = _bound(self.declared_inner, attached)
+        self._is_idle = False
         # A script may import a function by name, so it is patched before the script can.
         # A method can wait until a plan needs it, which keeps a healthy job's layers unpatched.
         if not self._assigned and (self._outer or self._inner or not self._is_method):
@@ -66,6 +69,10 @@ class Patch:
                     self.is_reassigned = True
                     if not (self.stays_inside and self._leads_to_hooks(function)):
                         self._cover(place, is_megatrons=False)
+
+    def known(self) -> list[tuple[object, str, object]]:
+        """Return each of the function's places, with what `follow_script` last saw there."""
+        return [(*place, function) for place, function in self._assigned.items()]
 
     def forget_script(self) -> None:
         """Accept what the function's places hold, after a run of the script has been undone."""
@@ -96,13 +103,16 @@ class Patch:
 
         @wraps(function)
         def entry(*given: Any, **named: Any) -> Any:
+            if self._is_idle:
+                return function(*given, **named)
+            self._is_idle = not (self._inner or self._outer)
             inner, outer = self._inner if is_megatrons else [], running.function
             if outer is not None and outer is not function:
-                return Call.of(function, names, given, named, inner)()
+                return Call(function, names, given, named, inner)()
             on_call()
             running.function = function
             try:
-                return Call.of(function, names, given, named, inner + self._outer)()
+                return Call(function, names, given, named, inner + self._outer)()
             finally:
                 running.function = outer
                 on_call()

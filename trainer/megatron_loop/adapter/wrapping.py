@@ -17,33 +17,44 @@ class Call:
     """
 
     _function: Callable[..., Any]
-    arguments: dict[str, Any]
-    _positional: list[str]
+    _names: list[str]
+    """The names of the function's positional parameters."""
+    _given: Sequence[Any]
+    _named: dict[str, Any]
     _wrappers: Sequence[Callable[[Call], Any]] = ()
     """The wrappers that the call has yet to pass, from the innermost to the outermost."""
+    _arguments: dict[str, Any] | None = None
 
-    @classmethod
-    def of(
-        cls,
-        function: Callable[..., Any],
-        names: list[str],
-        given: Sequence[Any],
-        named: dict[str, Any],
-        wrappers: Sequence[Callable[[Call], Any]],
-    ) -> Call:
-        """Return the call of a function whose positional parameters have these `names`."""
-        # `Signature.bind` would take a tenth of a millisecond, a dozen times in each step.
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """All arguments by name. They are collected on demand, since most wrappers need none."""
+        if self._arguments is None:
+            # `Signature.bind` would take a tenth of a millisecond, a dozen times in each step.
+            self._names = self._positional()
+            positional = dict(zip(self._names, self._given, strict=True))
+            self._arguments = dict(**positional, **self._named)
+        return self._arguments
+
+    @arguments.setter
+    def arguments(self, arguments: dict[str, Any]) -> None:
+        self._names, self._arguments = self._positional(), arguments
+
+    def _positional(self) -> list[str]:
         # The values of `*args` have no names, so their indexes serve as keys.
-        positional = [*names[: len(given)], *map(str, range(len(names), len(given)))]
-        arguments = dict(**dict(zip(positional, given, strict=True)), **named)
-        return cls(function, arguments, positional, wrappers)
+        names, count = self._names, len(self._given)
+        if count <= len(names):
+            return names[:count]
+        return [*names, *map(str, range(len(names), count))]
 
     def __call__(self) -> Any:
-        named = self.arguments.copy()
-        if self._wrappers:
-            *inner, outermost = self._wrappers
-            return outermost(Call(self._function, named, self._positional, inner))
-        return self._function(*[named.pop(name) for name in self._positional], **named)
+        named = None if self._arguments is None else self._arguments.copy()
+        if wrappers := self._wrappers:
+            return wrappers[-1](
+                Call(self._function, self._names, self._given, self._named, wrappers[:-1], named)
+            )
+        if named is None:
+            return self._function(*self._given, **self._named)
+        return self._function(*list(map(named.pop, self._names)), **named)
 
 
 def positional_names(signature: inspect.Signature) -> list[str]:
@@ -57,7 +68,7 @@ def wrap(function: Callable[..., Any], wrapper: Callable[[Call], Any]) -> Callab
 
     @wraps(function)
     def wrapped(*given: Any, **named: Any) -> Any:
-        return Call.of(function, names, given, named, [wrapper])()
+        return wrapper(Call(function, names, given, named))
 
     return wrapped
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
-from weakref import WeakSet
+from weakref import ref
 
 import torch
 import torch.distributed as dist
@@ -79,7 +79,8 @@ class Communicator:
         self.is_in_doubt = False
         """Whether a launch has failed or is stuck, so that the tally may be wrong."""
         self._tally, self._store = Tally(rank, self.size), _Relay()
-        self._works: WeakSet[Any] = WeakSet()
+        self._works: set[ref[Any]] = set()
+        """A WeakSet would run Python twice more for each collective."""
         self._held_works: list[Any] = []
         self.backend = native(self._store, rank, self.size, options)
 
@@ -119,7 +120,7 @@ class Communicator:
         if channel not in self.channels and name != c10d.END_BATCH:
             self._meet(channel)
         if (work := run()) is not None and name not in c10d.MESSAGES:
-            self._works.add(work)
+            self._works.add(ref(work, self._works.discard))
         return work
 
     def connect(self, group: Any, channels: Iterable[Channel]) -> None:
@@ -142,7 +143,7 @@ class Communicator:
     def hold_works(self) -> None:
         """Remember the collectives for which the script has yet to wait."""
         # The training thread may be adding one.
-        self._held_works += [it for weak in self._works.data.copy() if (it := weak())]  # type: ignore[attr-defined]
+        self._held_works += [it for weak in self._works.copy() if (it := weak())]
 
     def release(self) -> None:
         """Let go of the process group's store and of the script's tensors.
@@ -174,6 +175,9 @@ class Communicator:
 
 
 def _bytes(tensors: Any) -> int:
-    if isinstance(tensors, torch.Tensor):
-        return tensors.numel() * tensors.element_size()
-    return _bytes(tensors[0]) if tensors else 0
+    while isinstance(tensors, (list, tuple)):
+        if not tensors:
+            return 0
+        tensors = tensors[0]
+    size: int = tensors.numel() * tensors.itemsize
+    return size

@@ -30,7 +30,7 @@ class Outer:
 @pytest.fixture
 def fork(monkeypatch):
     fresh = {"_installed": set(), "_patches": {}, "_attached": {}, "_replaced": ExitStack()}
-    for name, value in fresh.items():
+    for name, value in (fresh | {"_known": []}).items():
         monkeypatch.setattr(hooks, name, value)
     layer = type("Layer", (), {"forward": lambda self: "forward"})
     monkeypatch.setitem(sys.modules, "megatron.fork", module := ModuleType("megatron.fork"))
@@ -58,6 +58,7 @@ def test_a_function_that_was_imported_by_name_follows_each_plan(fork):
     hooks.replace(fork, "size", 7)
     assert (step(), fork.size) == ("inner(step)", 7)
     hooks.detach_all()
+    assert step() == step() == "step"
     hooks.attach(Outer())
     assert (step(), fork.size) == ("outer(step)", 8)
 

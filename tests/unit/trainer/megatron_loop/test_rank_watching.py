@@ -63,8 +63,7 @@ def log():
 def test_all_time_is_a_wait_but_that_for_the_data_loader(log):
     beat = log.heartbeat(log.waits_since + 100)
     assert (beat.waiting_seconds, beat.current.own_seconds) == (pytest.approx(100), 0)
-    with log.reading():
-        beat = log.heartbeat(log.reads_since + 50)
+    beat = log.read(lambda: log.heartbeat(log.reads_since + 50))
     assert (beat.current.activity, beat.waiting_seconds) == (Activity.DATA, None)
     assert beat.current.own_seconds == pytest.approx(50)
     assert log.heartbeat(log.waits_since).waiting_seconds == 0

@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import torch
@@ -183,9 +184,15 @@ class OptimizerState:
     def _trained(self) -> list[_Shard]:
         return [shard for shard in self._shards if shard.optimizer is not None]
 
+    @cached_property
+    def _holders(self) -> tuple[list[Tensor], list[Any]]:
+        """The shards' weights, and the torch optimizers that have their other tensors."""
+        found = {id(it): it for shard in self._trained for it in (shard.optimizer, shard.keeper)}
+        return [shard.weight for shard in self._shards], list(found.values())
+
     def find_again(self) -> None:
         """Forget where the tensors are, since the script may have replaced some."""
-        for cached in "_shards", "_trained":
+        for cached in "_shards", "_trained", "_holders":
             vars(self).pop(cached, None)
 
     def restored_tensors(self) -> Iterator[tuple[str, Tensor]]:
@@ -210,6 +217,17 @@ class OptimizerState:
 
         The result of `regions` can be reused until one of these addresses changes.
         """
+        # This holds the GIL in every step, so it runs no Python for each plain tensor.
+        weights, optimizers = self._holders
+        held = weights.copy()
+        for it in optimizers:
+            held += getattr(it, "param_to_inner_param", {}).values()
+            for by_weight in it.state, getattr(it, "_scales", {}):
+                # Some optimizers also keep a counter next to the weights' dicts.
+                states = filter(dict.__instancecheck__, by_weight.values())
+                held += chain.from_iterable(map(dict.values, states))
+        if {Tensor, torch.nn.Parameter}.issuperset(map(type, held)):
+            return list(map(Tensor.data_ptr, held))
         return [_local(t).data_ptr() for shard in self._shards for t in shard.tensors().values()]
 
     def regions(self) -> list[Region]:

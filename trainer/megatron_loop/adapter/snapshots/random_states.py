@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import struct
 from typing import Any
 
 import numpy as np
@@ -14,11 +15,13 @@ def random_states() -> dict[str, Any]:
     """Return the states of this rank's generators. This does not wait for the GPU."""
     from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
+    version, words, gaussian = random.getstate()
     kind, keys, *rest = np.random.get_state()
     tracked = get_cuda_rng_tracker().get_states()
     return {
-        "python": random.getstate(),
-        "numpy": (kind, torch.from_numpy(np.asarray(keys, np.int64)), *rest),
+        # torch.save would call Python for each of the 625 words.
+        "python": (version, struct.pack(f"{len(words)}I", *words).hex(), gaussian),
+        "numpy": (kind, np.asarray(keys, np.uint32).tobytes().hex(), *rest),
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
         "tracker": {
@@ -32,9 +35,12 @@ def load_random_states(saved: dict[str, Any]) -> None:
     """Restore the result of `random_states`."""
     from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
-    random.setstate(saved["python"])
+    version, words, gaussian = saved["python"]
+    # The snapshots of everstep 0.4 have a tuple here, and a tensor for numpy.
+    random.setstate((version, _words(words) if isinstance(words, str) else words, gaussian))
     kind, keys, *rest = saved["numpy"]
-    np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
+    keys = np.array(_words(keys) if isinstance(keys, str) else keys.tolist(), np.uint32)
+    np.random.set_state((kind, keys, *rest))
     torch.set_rng_state(saved["torch"])
     torch.cuda.set_rng_state(saved["cuda"])
     tracker, states = get_cuda_rng_tracker(), dict(saved["tracker"])
@@ -45,3 +51,7 @@ def load_random_states(saved: dict[str, Any]) -> None:
             states[name] = live[name] if name in live else generators[0].clone_state()
             states[name].set_state(state)
     tracker.set_states(states)
+
+
+def _words(text: str) -> tuple[int, ...]:
+    return tuple(memoryview(bytes.fromhex(text)).cast("I"))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -16,15 +15,14 @@ DEFAULT_SECONDS: Final = 600.0
 class Waits:
     """The hooks for hang detection. The timeouts have their default until the flags are known."""
 
-    reading: Callable[[], AbstractContextManager[None]]
-    """The context in which Megatron reads each microbatch, in training and evaluation."""
+    read: Callable[[Call], Any]
+    """The function through which Megatron reads each microbatch, in training and evaluation."""
     step_returned: Callable[[], None]
     timeout_at_start: float = DEFAULT_SECONDS
     timeout_after_first_step: float = DEFAULT_SECONDS
 
     def read_microbatch(self, call: Call) -> Any:
-        with self.reading():
-            return call()
+        return self.read(call)
 
     def train_step(self, call: Call) -> Any:
         result = call()

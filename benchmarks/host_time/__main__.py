@@ -1,0 +1,137 @@
+"""Measure everstep's CPU time in a step of Megatron's loop, and its threads' time with the GIL.
+
+    python -m benchmarks.host_time [--against COMMIT] [--rounds 1] [--functions 10]
+
+The job has 1,000 tensors of state and one rank, which therefore has all duties: it counts the
+votes, reads the loss, and writes to TensorBoard if that is installed. All times are CPU times of
+threads. `probe.py` and `gil.c` explain how they are measured. With --against, the two versions take
+turns. The benchmark needs a C compiler.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+from collections import defaultdict
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from benchmarks.host_time import gil, probe
+from benchmarks.lib.common import ROOT, BenchmarkError, progress, run_main, scratch_folder
+from benchmarks.lib.megatron_jobs import launchers
+from benchmarks.lib.recovery_against import OURS, export
+
+TENSORS, LIMIT_SECONDS = 1000, 900.0
+TRAINING, GIL, LONGEST = "training thread", "GIL, all holds", "GIL, longest hold"
+TARGET_MILLISECONDS = {TRAINING: 2.0, GIL: 1.0, LONGEST: 1.0}
+
+Run = dict[str, Any]
+
+
+def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) -> Run:
+    """Run the job with the everstep of `checkout`, and return what the probe has found."""
+    folder.mkdir()
+    # A layer has 12 parameters. Each has a master weight and two moments, and in torch a step.
+    layers = -(-TENSORS // (12 * (3 if launchers.has_engine() else 4)))
+    flags = [launchers.TINY, f"--num-layers {layers} --train-iters {probe.ALL_STEPS}"]
+    if find_spec("tensorboard"):
+        flags.append(f"--tensorboard-dir {folder}/tensorboard")
+    first = {"PYTHONPATH": checkout / "src", "LD_PRELOAD": gil.build(folder)}
+    variables = {name: f"{it}:{os.environ.get(name, '')}".strip(":") for name, it in first.items()}
+    launcher = replace(launchers.everstep(("-m", probe.__name__)), environment=variables)
+    launchers.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
+    found: Run = json.loads((folder / "job/run/logs" / probe.FOUND).read_text())
+    if not Path(found["source"]).is_relative_to(checkout):
+        raise BenchmarkError(f"The job ran the everstep in {found['source']}, not in {checkout}.")
+    if not any(found["holds"]):
+        raise BenchmarkError("gil.c does not recognize the GIL of this Python.")
+    return found
+
+
+def figures(runs: list[Run]) -> dict[str, float]:
+    """Return the milliseconds of the median step."""
+    totals, holds = _steps(runs, "totals"), _steps(runs, "holds")
+    longest = [max((own for _, own, _ in step), default=0) for step in holds]
+    seconds = {
+        TRAINING: median(step[probe.OURS] for step in totals),
+        "  left out for the emulator": median(step.get(probe.EMULATOR, 0) for step in totals),
+        "  left out for the probe": median(step[probe.PROBE] for step in totals),
+        GIL: median(sum(own for _, own, _ in step) for step in holds),
+        "  left out for emulated copies": median(sum(it for *_, it in step) for step in holds),
+        LONGEST: median(longest),
+        "  in the worst step": max(longest),
+    }
+    return {name: 1e3 * value for name, value in seconds.items()}
+
+
+def report(versions: dict[str, list[Run]], functions: int) -> None:
+    """Print the figures of all versions, and where each spends its time."""
+    ours, columns = versions[OURS], [figures(runs) for runs in versions.values()]
+    print(
+        f"{ours[0]['tensors']} tensors and {launchers.MICROBATCHES} microbatches on "
+        f"{'a GPU' if launchers.has_real_gpus() else 'an emulated GPU'}, "
+        f"{'with' if find_spec('tensorboard') else 'without'} TensorBoard"
+    )
+    print(f"{'CPU ms per step':<32}", *(f"{version:>14}" for version in versions))
+    for name, value in columns[-1].items():
+        cells = [f"{column[name]:14.2f}" for column in columns]
+        if target := TARGET_MILLISECONDS.get(name):
+            cells += [f" ratio {value / column[name]:.2f}," for column in columns[:-1]]
+            cells.append(f" target {target:g}: {'met' if value <= target else 'missed'}")
+        print(f"{name:<32}", *cells)
+    for version, runs in versions.items():
+        _print_largest(f"{version}, GIL by thread", [*map(_by_thread, _steps(runs, "holds"))], None)
+        title = f"{version}, training thread by function, in steps that the probe slows down more"
+        _print_largest(title, _steps(runs, "functions"), functions)
+
+
+def _steps(runs: list[Run], kind: str) -> list[Any]:
+    return [step for run in runs for step in run[kind]]
+
+
+def _by_thread(holds: list[tuple[str, float, float]]) -> probe.Seconds:
+    seconds: probe.Seconds = defaultdict(float)
+    for thread, own, _ in holds:
+        seconds[thread] += own
+    return seconds
+
+
+def _print_largest(title: str, steps: list[probe.Seconds], count: int | None) -> None:
+    names = {name for step in steps for name in step} - {probe.EMULATOR, probe.PROBE}
+    rows = [(median(step.get(name, 0) for step in steps), name) for name in names]
+    print(f"\n{title}:")
+    for seconds, name in sorted(rows, reverse=True)[:count]:
+        print(f"{1e3 * seconds:8.3f}  {name}")
+
+
+def main() -> None:
+    """Measure, and print the results."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--against", metavar="COMMIT", help="Compare with this commit.")
+    parser.add_argument("--rounds", type=int, default=1, help="Jobs of each version.")
+    parser.add_argument("--functions", type=int, default=10, help="Slowest functions to list.")
+    options = parser.parse_args()
+    if options.rounds < 1 or options.functions < 1:
+        parser.error("--rounds and --functions must be at least 1.")
+    if not (launchers.has_megatron_training() and shutil.which("cc")):
+        raise BenchmarkError(f"This benchmark needs a C compiler, and {launchers.NEEDED}.")
+    with scratch_folder() as scratch:
+        checkouts = {OURS: ROOT}
+        if commit := options.against:
+            checkouts = {commit: export(commit, scratch / "checkout"), **checkouts}
+        versions: dict[str, list[Run]] = {version: [] for version in checkouts}
+        for number in range(options.rounds):
+            for version in reversed(checkouts) if number % 2 else checkouts:
+                progress(f"{version}: run {number + 1} of {options.rounds}")
+                folder = scratch / f"{number}-{version == OURS}"
+                versions[version].append(measure(checkouts[version], folder))
+    report(versions, options.functions)
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,202 @@
+"""The ``everstep`` command, with a probe in each rank. It also runs with earlier commits.
+
+In the training thread, a clock runs while any everstep function is active, including its callees.
+It pauses in the Megatron functions that everstep wraps, so a new wrapper is counted without being
+listed here. The emulator's Python is counted separately. `sys.monitoring` reports these calls. The
+clock stands still in its callbacks, and what remains of their cost is measured on an empty function
+and subtracted.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterable, Iterator
+from importlib import import_module
+from multiprocessing.connection import Connection
+from pathlib import Path
+from threading import get_ident
+from time import thread_time
+from types import CodeType
+from typing import Any, Final
+from unittest.mock import patch
+
+import everstep.trainer
+from benchmarks.host_time.gil import Holds
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.trainer.cli import main as commands
+from everstep.trainer.megatron_loop import entry
+from everstep.trainer.megatron_loop.entry import worker_main
+
+WARM_STEPS, LEARNING_STEPS, STEPS, DETAILED_STEPS = 4, 1, 11, 3
+ALL_STEPS = WARM_STEPS + LEARNING_STEPS + 2 * STEPS + DETAILED_STEPS + 1
+FOUND = "host-time.json"
+EVERSTEP: Final = f"{Path(everstep.trainer.__file__).parents[1]}/"
+OURS, EMULATOR, PROBE, MEGATRON = "everstep", "emulator", "probe", "Megatron"
+WRAPPED: Final = {
+    "forward_backward_no_pipelining",
+    "main.<locals>.forward_step",
+    "DotProductAttention.forward",
+    "TEDotProductAttention.forward",
+    "RowParallelLinear.forward",
+    "TELinear.forward",
+    "RerunDataIterator.__next__",
+}
+"""The job's own functions that everstep calls other than through its hooks."""
+
+_monitoring: Any = vars(sys).get("monitoring")
+Seconds = dict[str, float]
+
+
+def _owner_of(code: CodeType, caller: CodeType) -> str | None:
+    if code.co_filename.startswith(EVERSTEP):
+        return OURS
+    if "/tests/emulator/" in code.co_filename:
+        return EMULATOR
+    is_hooked = caller.co_qualname in ("Call.__call__", "Patch._cover.<locals>.entry")
+    # The generated `__init__` of a dataclass has no file.
+    return (
+        MEGATRON
+        if (is_hooked and code.co_filename != "<string>") or code.co_qualname in WRAPPED
+        else None
+    )
+
+
+def _empty() -> None:
+    pass
+
+
+class Probe:
+    """A profiler of the thread that creates it."""
+
+    def __init__(self) -> None:
+        self._thread, self._tool, events = get_ident(), _monitoring.PROFILER_ID, _monitoring.events
+        self._events = events.PY_START | events.PY_RESUME | events.PY_RETURN | events.PY_YIELD
+        self._borders: list[CodeType] = [_empty.__code__]
+        """The functions at which the time passes from one owner to another."""
+        self._ours: list[CodeType] = []
+        self._accounts: dict[int, str] = {id(_empty.__code__): PROBE}
+        """To whom each function's time is charged, by the id of its code, which is slow to hash."""
+        self._stack: list[tuple[CodeType | None, str]] = [(None, MEGATRON)]
+        self._spans: list[tuple[str, float]] = []
+        self._since = 0.0
+        self._locals: list[object] = []
+        _monitoring.use_tool_id(self._tool, __name__)
+
+    def measure(self, done: Callable[[dict[str, Any]], None]) -> Iterator[object]:
+        """Yield for each step, outside of everstep's wrappers. Pass the results to `done`."""
+        yield from range(WARM_STEPS)
+        self._listen(self._learn, self._forget)
+        _monitoring.set_events(self._tool, self._events | _monitoring.events.PY_UNWIND)
+        yield from range(LEARNING_STEPS)
+        _monitoring.set_events(self._tool, 0)
+
+        self._listen(self._enter, self._leave)
+        totals = yield from self._time(STEPS, self._borders)
+        for code in self._ours:
+            self._accounts[id(code)] = f"{Path(code.co_filename).name} {code.co_qualname}"
+        functions = yield from self._time(DETAILED_STEPS, self._borders + self._ours)
+
+        recorder, holds = Holds(), []
+        for step in range(STEPS):
+            yield step
+            holds.append(recorder.take())
+        done({"totals": totals, "functions": functions, "holds": holds})
+
+    def _listen(self, enters: Callable[..., None], leaves: Callable[..., None]) -> None:
+        events = _monitoring.events
+        for event in events.PY_START, events.PY_RESUME:
+            _monitoring.register_callback(self._tool, event, enters)
+        for event in events.PY_RETURN, events.PY_YIELD, events.PY_UNWIND:
+            _monitoring.register_callback(self._tool, event, leaves)
+
+    def _learn(self, code: CodeType, _: int) -> None:
+        if get_ident() == self._thread and (owner := _owner_of(code, sys._getframe(2).f_code)):
+            self._accounts[id(code)] = owner
+            if (owner == OURS) != (self._stack[-1][1] == OURS):
+                self._borders.append(code)
+            if owner == OURS:
+                self._ours.append(code)
+            self._stack.append((code, owner))
+
+    def _forget(self, code: CodeType, *_: object) -> None:
+        if get_ident() == self._thread and self._stack[-1][0] is code:
+            self._stack.pop()
+
+    def _time(self, steps: int, codes: Iterable[CodeType]) -> Generator[int, None, list[Seconds]]:
+        for code in codes:
+            _monitoring.set_local_events(self._tool, code, self._events)
+        found = []
+        for step in range(steps):
+            yield step
+            assert len(self._stack) == 1, f"The probe has missed the end of {self._stack}."
+            found.append(self._settle())
+        for code in codes:
+            _monitoring.set_local_events(self._tool, code, 0)
+        return found
+
+    def _settle(self) -> Seconds:
+        """Return the seconds on each account since the last call."""
+        self._locals.clear()
+        for _ in range(100):
+            _empty()
+        spans, self._spans = self._spans, []
+        cost = min(seconds for account, seconds in spans if account == PROBE)
+        found: Seconds = defaultdict(float)
+        for account, seconds in spans:
+            if account not in (MEGATRON, PROBE):
+                found[account] += seconds - cost
+                found[PROBE] += cost
+        return found
+
+    def _enter(self, code: CodeType, _: int) -> None:
+        now = thread_time()
+        if get_ident() == self._thread:
+            caller, account = self._stack[-1][1], self._accounts[id(code)]
+            self._spans.append((caller, now - self._since))
+            is_megatrons = (caller, account) == (MEGATRON, EMULATOR)
+            self._stack.append((code, MEGATRON if is_megatrons else account))
+            self._since = thread_time()
+
+    def _leave(self, code: CodeType, _: int, __: object) -> None:
+        now = thread_time()
+        if get_ident() == self._thread and self._stack[-1][0] is code:
+            self._spans.append((account := self._stack.pop()[1], now - self._since))
+            if account in (MEGATRON, EMULATOR):
+                # Python frees a function's tensors after this event, on its caller's time.
+                self._locals.extend(sys._getframe(1).f_locals.values())
+            self._since = thread_time()
+
+
+def _probed_worker(connection: Connection, spec: WorkerSpec) -> None:
+    from everstep.trainer.megatron_loop import snapshots
+    from everstep.trainer.megatron_loop.snapshot_layout import lay_out
+    from everstep.trainer.script import snapshot as user_code
+
+    run_script = user_code.run_script
+
+    def write(found: dict[str, Any]) -> None:
+        found["tensors"] = len(laid_out.call_args.args[0])
+        found["source"] = EVERSTEP
+        spec.error_file.with_name(FOUND).write_text(json.dumps(found))
+
+    def run_probed(path: str) -> None:
+        from megatron.training import ft_integration
+
+        steps = Probe().measure(write)
+        # Megatron's loop makes this call once before each step, and everstep does not wrap it.
+        ft_integration.on_training_step_start = lambda **_: next(steps, None)
+        run_script(path)
+
+    with (
+        patch.object(snapshots, "lay_out", wraps=lay_out) as laid_out,
+        patch.object(user_code, "run_script", run_probed),
+    ):
+        worker_main(connection, spec)
+
+
+if __name__ == "__main__":
+    # A worker has another `__main__`, so it must find its function under the module's own name.
+    with patch.object(entry, "worker_main", import_module(__spec__.name)._probed_worker):
+        commands.main()
