@@ -14,7 +14,7 @@ from torch import Tensor
 from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.snapshot_layout import ALIGNMENT, Entry, Form, Index, Region
 
-BATCH_BYTES = 64 << 20
+BATCH_BYTES = 16 << 20
 """The number of bytes that are read into host memory at a time."""
 
 
@@ -105,23 +105,24 @@ class Restore:
         for region in regions:
             for rank, piece in self._segments_of(region):
                 pieces[rank].append(piece)
-        batches = [(rank, batch) for rank, some in pieces.items() for batch in _batches(some)]
-        size = max((sum(_padded(it.into) for it in batch) for _, batch in batches), default=0)
         # New pages would cost more than the transfer, so all batches pass through one buffer.
         has_gpu = any(region.values.is_cuda for region in regions)
-        buffer = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=has_gpu)
-        for rank, batch in batches:
-            self._read_batch(rank, batch, buffer)
+        buffer = torch.empty(BATCH_BYTES, dtype=torch.uint8, device="cpu", pin_memory=has_gpu)
+        for rank, some in pieces.items():
+            for batch in _batches(some):
+                self._read_batch(rank, batch, buffer)
 
     def _read_batch(self, rank: int, batch: Sequence[_Segment], buffer: Tensor) -> None:
-        landed, ranges, start, memory = [], [], 0, buffer.numpy().data
+        runs: list[range] = []
         for offset, into in batch:
-            landed.append(buffer[start : start + into.nbytes].view(into.dtype))
-            ranges.append((offset, memory[start : start + into.nbytes]))
-            start += _padded(into)
-        self._reader.read(rank, ranges)
-        for piece, values in zip(batch, landed, strict=True):
-            piece.into.copy_(values)
+            # Neighbors are read as one range, whose blocks arrive without a further copy.
+            is_next = runs and offset < runs[-1].stop + ALIGNMENT
+            run = runs.pop() if is_next else range(offset, offset)
+            runs.append(range(run.start, max(run.stop, offset + into.nbytes)))
+        memory, base = buffer.numpy().data, batch[0].offset // BATCH_BYTES * BATCH_BYTES
+        self._reader.read(rank, [(r.start, memory[r.start - base : r.stop - base]) for r in runs])
+        for offset, into in batch:
+            into.copy_(buffer.narrow(0, offset - base, into.nbytes).view(into.dtype))
 
     def _nearest_first(self) -> Iterator[Index]:
         for number in range(self._reader.world_size):
@@ -163,19 +164,14 @@ class Restore:
             self._entries[entry.parameter].append((rank, entry))
 
 
-def _padded(tensor: Tensor) -> int:
-    return -(-tensor.nbytes // ALIGNMENT) * ALIGNMENT
-
-
 def _batches(pieces: Sequence[_Segment]) -> Iterator[list[_Segment]]:
-    batch: list[_Segment] = []
-    size = 0
+    """Cut a shard's pieces at the multiples of BATCH_BYTES, so that no block is fetched twice."""
+    batches: defaultdict[int, list[_Segment]] = defaultdict(list)
     for offset, into in sorted(pieces, key=lambda piece: piece.offset):
-        elements = BATCH_BYTES // into.itemsize
-        for number, part in enumerate(into.split(elements)):
-            if size + part.nbytes > BATCH_BYTES:
-                yield batch
-                batch, size = [], 0
-            batch.append(_Segment(offset + number * BATCH_BYTES, part))
-            size += part.nbytes
-    yield batch
+        done = 0
+        while done < len(into):
+            start = offset + done * into.itemsize
+            part = into[done : done + (BATCH_BYTES - start % BATCH_BYTES) // into.itemsize]
+            batches[start // BATCH_BYTES].append(_Segment(start, part))
+            done += len(part)
+    return iter(batches.values())
