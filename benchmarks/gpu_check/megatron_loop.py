@@ -43,7 +43,8 @@ RARER_STATE = {
     "precision-aware optimizer": f"{PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype fp16",
     "CPU offload": f"{PRECISION_AWARE} --optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d",
     "FP8 parameter gather": f"{DELAYED_FP8} --fp8-param-gather",
-    "precision-aware FP8 weights": f"{DELAYED_FP8} --fp8-param-gather {PRECISION_AWARE}",
+    "precision-aware FP8 weights": f"""{DELAYED_FP8} --fp8-param-gather {PRECISION_AWARE}
+        --main-params-dtype fp16""",
     "FP8 moments": f"{PRECISION_AWARE} --exp-avg-dtype fp8 --exp-avg-sq-dtype fp8",
     "FSDP": """--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads_params
         --ckpt-format fsdp_dtensor --megatron-fsdp-main-grads-dtype fp32""",

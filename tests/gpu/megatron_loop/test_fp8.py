@@ -21,7 +21,8 @@ JOBS = {
     "delayed-gather": f"{DELAYED} {GATHER}",
     "current-gather": f"{CURRENT} {GATHER}",
     "blockwise-gather": f"{BLOCKWISE} {GATHER}",
-    "delayed-gather-aware": f"{DELAYED} {GATHER} {PRECISION_AWARE}",
+    # With float32, FusedAdam takes the FP8 weights for bfloat16 and keeps only their remainders.
+    "delayed-gather-aware": f"{DELAYED} {GATHER} {PRECISION_AWARE} --main-params-dtype fp16",
     "blockwise-gather-aware": f"{BLOCKWISE} {GATHER} {PRECISION_AWARE} --exp-avg-dtype bf16",
     "current-aware": f"{CURRENT} {PRECISION_AWARE} --exp-avg-dtype bf16",
     "moments": f"{DELAYED} {PRECISION_AWARE} --exp-avg-dtype fp8 --exp-avg-sq-dtype fp8",
@@ -44,6 +45,7 @@ ALLOW_PICKLES = "NVTE_ALLOW_UNSAFE_PICKLE_EXTRA_STATE"
 
 def check_kill(stock, folder, flags, recovery="auto", **options):
     reference = stock(flags, ranks=2, transformer_engine=True, **options)
+    assert all(it.any() for it in reference.ranks[0].weights.values() if it.ndim == 2 and len(it))
     faults, settings = [kill(3, "backward", heal_at_step=0)], [f"megatron.recovery={recovery}"]
     job = run_job(
         folder, flags, faults=faults, settings=settings, transformer_engine=True, **options

@@ -67,6 +67,8 @@ script:
   - --fp8-param-gather
   - --use-distributed-optimizer
   - --use-precision-aware-optimizer
+  - --main-params-dtype
+  - fp16
   - --no-gradient-accumulation-fusion
   - --eval-interval
   - '9'
@@ -98,11 +100,11 @@ megatron:
   virtual_stages: 1
   microbatch_group: 0
   modules: []
-  why_not_fewer: null
+  why_not_fewer: --main-params-dtype fp16 has a scale for each optimizer shard
   why_no_snapshots: null
   state_bytes: 8064
   guests:
-    why_not: --fp8-param-gather keeps weights in a form that cannot be resharded
+    why_not: --main-params-dtype fp16 has a scale for each optimizer shard
     degrees: []
     why_no_other_degrees: null
     model:
@@ -127,7 +129,7 @@ megatron:
       expert_tensor: 1
       sequence_parallel: false
       gradient_bytes: 4
-      optimizer_bytes: 12
+      optimizer_bytes: 10
       optimizer_instances: 1
   load:
     folder: /tmp/release/megatron_fp8/saved
