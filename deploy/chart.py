@@ -42,7 +42,17 @@ def schema() -> dict[str, Any]:
         del job["properties"][name]
     definitions = job.pop("$defs")
     job.pop("$schema", None)
+    # Without a model, the script's arguments provide the required settings.
+    job["if"] = {"required": ["model"]}
+    job["then"] = {
+        "required": job.pop("required"),
+        "properties": {"train": {"required": definitions["TrainConfig"].pop("required")}},
+    }
+    # Helm reads an unquoted 1e-5 as a number, which the chart turns back into a string.
+    words = {"items": {"type": ["string", "number"]}}
+    definitions["ScriptConfig"]["properties"]["arguments"] |= words
     found = _typed(values, "")
+    found["properties"]["args"] = {"type": ["string", "array"], **words}
     found["properties"]["job"] = job
     # Helm passes the values that all charts and subcharts share under this name.
     found["properties"]["global"] = {"type": "object"}

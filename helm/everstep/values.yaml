@@ -1,6 +1,23 @@
 # The values of the chart. The comments that begin with two dashes are copied into README.md.
 
-# -- The job's settings, as in a job file (`everstep config` lists them). The chart adds the
+# -- Number of nodes, each of which runs one agent pod.
+nodes: 0
+# -- Number of GPUs of each node.
+gpusPerNode: 0
+# -- Path of the training script in the pods, such as /opt/Megatron-LM/pretrain_gpt.py.
+script: ""
+# -- Arguments of the script, as a list or as one string, which is split as a shell would split it.
+args: ""
+
+volume:
+  # -- ReadWriteMany PersistentVolumeClaim for your data and checkpoints. It also holds the run
+  # directory, in everstep/RELEASE, unless runDirectory.existingClaim is set.
+  claim: ""
+  # -- Path at which controllers and agents mount the claim.
+  path: /data
+
+# -- Further settings (`everstep config` lists them) or, without `script`, a whole job file, such as
+# the output of `everstep megatron --dry-run`. The chart adds the
 # sections `store` and `metrics`. By default, `job.job` is the release name,
 # `job.cluster.start_timeout_seconds` is an hour, and `job.cluster.return_timeout_seconds` is a day.
 job: {}
@@ -29,7 +46,8 @@ pods:
   serviceAccountAnnotations: {}
 
 runDirectory:
-  # -- PersistentVolumeClaim for the run directory and checkpoints. If empty, the chart creates one.
+  # -- PersistentVolumeClaim for the run directory and checkpoints. If this and volume.claim are
+  # empty, the chart creates one.
   existingClaim: ""
   # -- Access mode of the claim. ReadWriteMany allows any number of controllers and agents.
   # ReadWriteOnce allows one controller, and needs a job.checkpoint.location that all nodes can
@@ -60,7 +78,7 @@ agent:
   # -- Kind of workload that runs the agent pods, one per node: statefulset, job (an Indexed Job, on
   # Kubernetes 1.29 or newer) or jobset.
   workload: statefulset
-  # -- Number of agent pods of a statefulset, or 0 for job.cluster.nodes. Raise it to grow a running
+  # -- Number of agent pods of a statefulset, or 0 for `nodes`. Raise it to grow a running
   # job up to job.parallel.max_replicas, and lower it after shrinking the job with `everstep scale`.
   pods: 0
   # -- Resource name of the GPUs. Leave it empty to train on CPUs.

@@ -1,6 +1,5 @@
 {{/* The pod template of one node, for all workload kinds. */}}
 {{- define "everstep.agentPod" -}}
-{{- $drainSeconds := dig "health" "drain_timeout_seconds" 25 .Values.job -}}
 metadata:
   labels: {{- include "everstep.labels" (list . "agent") | nindent 4 }}
   {{- with .Values.pods.annotations }}
@@ -10,7 +9,7 @@ spec:
   serviceAccountName: {{ include "everstep.name" . }}-agent
   automountServiceAccountToken: false
   # On SIGTERM the agent drains its node, which takes until the current step is done.
-  terminationGracePeriodSeconds: {{ add (ceil $drainSeconds) 30 }}
+  terminationGracePeriodSeconds: {{ include "everstep.graceSeconds" . }}
   {{- if ne .Values.agent.workload "statefulset" }}
   restartPolicy: Never
   {{- end }}
@@ -67,7 +66,7 @@ spec:
       command: [everstep, agent, /etc/everstep/job.yaml]
       args:
         - --node=auto
-        - --run-dir={{ .Values.runDirectory.path }}/run
+        - --run-dir={{ include "everstep.runDir" . }}
         {{- if eq .Values.agent.workload "statefulset" }}
         - --linger
         {{- else }}
@@ -94,7 +93,7 @@ spec:
       {{- include "everstep.containerSecurity" . | nindent 6 }}
       {{- $resources := deepCopy .Values.agent.resources }}
       {{- with .Values.agent.deviceResource }}
-      {{- $limits := merge (dict . ($.Values.job.cluster.devices_per_node | int)) ($resources.limits | default dict) }}
+      {{- $limits := merge (dict . (include "everstep.gpusPerNode" $ | int)) ($resources.limits | default dict) }}
       {{- $_ := set $resources "limits" $limits }}
       {{- end }}
       resources: {{- toYaml $resources | nindent 8 }}
@@ -124,8 +123,8 @@ spec:
 {{/* The specification of an Indexed Job: one pod per node, which is replaced whenever it fails. */}}
 {{- define "everstep.indexedJob" -}}
 completionMode: Indexed
-completions: {{ .Values.job.cluster.nodes }}
-parallelism: {{ .Values.job.cluster.nodes }}
+completions: {{ include "everstep.nodes" . }}
+parallelism: {{ include "everstep.nodes" . }}
 backoffLimitPerIndex: 1000
 podReplacementPolicy: Failed
 podFailurePolicy:

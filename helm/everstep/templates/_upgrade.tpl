@@ -2,7 +2,7 @@
 {{- define "everstep.checkUpgrade" -}}
 {{- $namespace := .Release.Namespace -}}
 {{- $claim := include "everstep.claim" . -}}
-{{- if not .Values.runDirectory.existingClaim -}}
+{{- if not (include "everstep.existingClaim" .) -}}
 {{- with lookup "v1" "PersistentVolumeClaim" $namespace $claim -}}
 {{- $wanted := $.Values.runDirectory -}}
 {{- if ne (first .spec.accessModes) $wanted.accessMode -}}

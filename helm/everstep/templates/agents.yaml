@@ -19,7 +19,7 @@ metadata:
   labels: {{- include "everstep.labels" (list . "agent") | nindent 4 }}
 spec:
   serviceName: {{ $name }}
-  replicas: {{ .Values.agent.pods | default .Values.job.cluster.nodes }}
+  replicas: {{ .Values.agent.pods | default (include "everstep.nodes" .) }}
   podManagementPolicy: Parallel
   # All processes of a job must run the same configuration, so there are no rolling updates.
   updateStrategy: {type: OnDelete}

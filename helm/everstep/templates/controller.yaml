@@ -24,7 +24,7 @@ spec:
     spec:
       serviceAccountName: {{ include "everstep.name" . }}-controller
       # The leader stays for as long as nodes drain, in order to save the job.
-      terminationGracePeriodSeconds: {{ add (ceil (dig "health" "drain_timeout_seconds" 25 .Values.job)) 30 }}
+      terminationGracePeriodSeconds: {{ include "everstep.graceSeconds" . }}
       automountServiceAccountToken: {{ include "everstep.watches" . | default "false" }}
       {{- include "everstep.podSecurity" . | nindent 6 }}
       {{- include "everstep.pullSecrets" . | nindent 6 }}
@@ -48,7 +48,7 @@ spec:
           image: {{ include "everstep.image" . }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [everstep, controller, /etc/everstep/job.yaml]
-          args: [--run-dir, {{ .Values.runDirectory.path }}/run, --name, $(POD_NAME), --linger]
+          args: [--run-dir, {{ include "everstep.runDir" . }}, --name, $(POD_NAME), --linger]
           env:
             - name: POD_NAME
               valueFrom:

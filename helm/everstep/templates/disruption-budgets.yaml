@@ -2,7 +2,7 @@
 {{- $agents := dict "maxUnavailable" $allowed -}}
 {{- if ne .Values.agent.workload "statefulset" }}
 {{- /* maxUnavailable needs the workload's desired size, which a Job does not expose. */ -}}
-{{- $agents = dict "minAvailable" (max 0 (sub .Values.job.cluster.nodes $allowed)) }}
+{{- $agents = dict "minAvailable" (max 0 (sub (include "everstep.nodes" .) $allowed)) }}
 {{- end -}}
 {{- $components := dict "agent" $agents -}}
 {{- if gt (.Values.controller.replicas | int) 1 }}{{ $_ := set $components "controller" (dict "minAvailable" 1) }}{{ end -}}

@@ -1,4 +1,4 @@
-{{- if not .Values.runDirectory.existingClaim }}
+{{- if not (include "everstep.existingClaim" .) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

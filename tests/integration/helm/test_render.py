@@ -64,7 +64,7 @@ def test_examples_are_rendered_as_they_are_kept(name: str) -> None:
     assert kept.read_text() == text
 
 
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", [each for each in EXAMPLES if "script" not in example(each)])
 def test_everstep_reads_the_configuration_that_the_chart_writes(name: str, tmp_path: Path) -> None:
     values = example(name)
     written = find(objects(values), "ConfigMap", "-job")["data"]["job.yaml"]
@@ -110,7 +110,8 @@ def test_each_pod_is_restricted(workload: str) -> None:
             assert whole["seccompProfile"] == {"type": "RuntimeDefault"}
             assert not spec.get("hostNetwork")
             watches = (
-                "kubernetes" in values["job"] and spec["containers"][0]["name"] == "controller"
+                "kubernetes" in values.get("job", {})
+                and spec["containers"][0]["name"] == "controller"
             )
             assert spec["automountServiceAccountToken"] is watches
             volumes = {each["name"]: each for each in spec["volumes"]} if "volumes" in spec else {}

@@ -1,0 +1,14 @@
+# Megatron's pretrain_gpt.py on 4 nodes with 8 GPUs each.
+image: {repository: registry.example.com/megatron, tag: "1"}
+nodes: 4
+gpusPerNode: 8
+volume: {claim: team-data, path: /data}
+script: /opt/Megatron-LM/pretrain_gpt.py
+args: >-
+  --num-layers 32 --hidden-size 4096 --num-attention-heads 32
+  --seq-length 4096 --max-position-embeddings 4096
+  --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16
+  --micro-batch-size 1 --global-batch-size 256 --train-iters 100000 --lr 3e-4
+  --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
+  --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+  --save /data/checkpoints --load /data/checkpoints --save-interval 1000

@@ -1,0 +1,71 @@
+{{/* Rejects values that cannot work, and says how to fix them. */}}
+{{- define "everstep.check" -}}
+{{- if not (and (include "everstep.nodes" . | int) (include "everstep.gpusPerNode" . | int)) -}}
+{{- fail "Set nodes (the number of pods) and gpusPerNode (the GPUs per pod) to 1 or more." -}}
+{{- end -}}
+{{- include "everstep.checkScript" . -}}
+{{- if not (include "everstep.readsScript" .) }}{{ include "everstep.checkLayout" . }}{{ end -}}
+{{- if and .Values.agent.pods (ne .Values.agent.workload "statefulset") -}}
+{{- fail (printf "agent.pods is %v, but a %s workload has a fixed number of pods. Set agent.pods to 0, or agent.workload to statefulset." .Values.agent.pods .Values.agent.workload) -}}
+{{- end -}}
+{{- if not (include "everstep.isShared" .) -}}
+{{- if gt (.Values.controller.replicas | int) 1 -}}
+{{- fail (printf "controller.replicas is %v, but a %s volume serves only one controller. Set runDirectory.accessMode to ReadWriteMany, or controller.replicas to 1." .Values.controller.replicas .Values.runDirectory.accessMode) -}}
+{{- end -}}
+{{- $checkpoint := .Values.job.checkpoint | default dict -}}
+{{- $saves := or (not (hasKey $checkpoint "every_seconds")) $checkpoint.every_seconds $checkpoint.every_steps -}}
+{{- if and $saves (not $checkpoint.location) -}}
+{{- fail (printf "Agents cannot write checkpoints to a %s volume. Set job.checkpoint.location to storage that all nodes can reach, or runDirectory.accessMode to ReadWriteMany." .Values.runDirectory.accessMode) -}}
+{{- end -}}
+{{- end -}}
+{{- $signals := .Values.job.kubernetes | default dict -}}
+{{- if and $signals.replace_lost_pods_after_seconds (not $signals.watch) -}}
+{{- fail "job.kubernetes.replace_lost_pods_after_seconds works only if the controllers watch the nodes. Set job.kubernetes.watch to true." -}}
+{{- end -}}
+{{- if and (eq .Values.etcd.mode "external") (not .Values.etcd.endpoints) -}}
+{{- fail "etcd.mode is external, but etcd.endpoints is empty. List the host:port of each etcd member, or set etcd.mode to bundled." -}}
+{{- end -}}
+{{- if and .Values.etcd.user (not .Values.etcd.authSecret) -}}
+{{- fail (printf "etcd.user is %s, but etcd.authSecret is not set. Set it to the name of the Secret with the password." .Values.etcd.user) -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "everstep.checkScript" -}}
+{{- range $value, $setting := dict "nodes" "nodes" "gpusPerNode" "devices_per_node" -}}
+{{- $outer := get $.Values $value | int -}}
+{{- $inner := dig "cluster" $setting 0 $.Values.job | int -}}
+{{- if and $outer $inner (ne $outer $inner) -}}
+{{- fail (printf "%s is %d, but job.cluster.%s is %d. Remove one of them." $value $outer $setting $inner) -}}
+{{- end -}}
+{{- end -}}
+{{- $script := .Values.job.script | default dict -}}
+{{- if .Values.script -}}
+{{- if or (hasKey .Values.job "model") $script.path $script.arguments (eq ($script.loop | default "") "everstep") -}}
+{{- fail "Both script and job say what to train. Remove script and args, or remove job.model and job.script." -}}
+{{- end -}}
+{{- else if .Values.args -}}
+{{- fail "args is set, but script is not. Set script to the path of the training script in the pods." -}}
+{{- else if not (or (hasKey .Values.job "model") (include "everstep.readsScript" .)) -}}
+{{- fail "Set script and args to your training script and its arguments, or set job to a job file with the sections model and train." -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "everstep.checkLayout" -}}
+{{- $cluster := (include "everstep.job" . | fromYaml).cluster -}}
+{{- $parallel := .Values.job.parallel | default dict -}}
+{{- $tensor := $parallel.tensor | default 1 | int -}}
+{{- $pipeline := $parallel.pipeline | default 1 | int -}}
+{{- $replicas := $parallel.replicas | default 1 | int -}}
+{{- $spares := $cluster.spare_devices | default 0 | int -}}
+{{- $needed := add (mul $tensor $pipeline $replicas) $spares -}}
+{{- $there := mul $cluster.nodes $cluster.devices_per_node -}}
+{{- if ne $needed $there -}}
+{{- fail (printf "The job needs %d GPUs (tensor %d x pipeline %d x replicas %d, plus %d spares), but job.cluster has %d (%v nodes x %v GPUs). Change job.parallel or job.cluster." $needed $tensor $pipeline $replicas $spares $there $cluster.nodes $cluster.devices_per_node) -}}
+{{- end -}}
+{{- $perNode := $cluster.devices_per_node | int -}}
+{{- $most := add (mul $tensor $pipeline ($parallel.max_replicas | default $replicas | int)) $spares -}}
+{{- $mostPods := div (add $most $perNode -1) $perNode -}}
+{{- if gt (.Values.agent.pods | int64) $mostPods -}}
+{{- fail (printf "agent.pods is %v, but the job can use at most %d nodes. Lower agent.pods, or raise job.parallel.max_replicas." .Values.agent.pods $mostPods) -}}
+{{- end -}}
+{{- end -}}

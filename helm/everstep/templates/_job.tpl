@@ -1,0 +1,68 @@
+{{- define "everstep.nodes" -}}
+{{- .Values.nodes | default (dig "cluster" "nodes" 0 .Values.job) | int -}}
+{{- end -}}
+
+{{- define "everstep.gpusPerNode" -}}
+{{- .Values.gpusPerNode | default (dig "cluster" "devices_per_node" 0 .Values.job) | int -}}
+{{- end -}}
+
+{{/* Whether the agents derive the model and its layout from the script's arguments. */}}
+{{- define "everstep.readsScript" -}}
+{{- $megatron := or .Values.script (eq (dig "script" "loop" "" .Values.job) "megatron") -}}
+{{- if and $megatron (not (hasKey .Values.job "model")) }}true{{ end -}}
+{{- end -}}
+
+{{- define "everstep.graceSeconds" -}}
+{{- $default := empty (include "everstep.readsScript" .) | ternary 25 600 -}}
+{{- add (ceil (dig "health" "drain_timeout_seconds" $default .Values.job)) 30 -}}
+{{- end -}}
+
+{{- define "everstep.etcdEndpoints" -}}
+{{- if eq .Values.etcd.mode "external" -}}
+{{ toJson .Values.etcd.endpoints }}
+{{- else -}}
+{{ list (printf "%s-etcd-ready.%s.svc:2379" (include "everstep.name" .) .Release.Namespace) | toJson }}
+{{- end -}}
+{{- end -}}
+
+{{/* The job file that everstep reads. */}}
+{{- define "everstep.job" -}}
+{{- $job := deepCopy .Values.job -}}
+{{- $store := dict "kind" "etcd" "endpoints" (include "everstep.etcdEndpoints" . | fromJsonArray) -}}
+{{- with .Values.etcd.prefix }}{{ $_ := set $store "prefix" . }}{{ end -}}
+{{- with .Values.etcd.user }}
+{{- $_ := set $store "user" . }}
+{{- $_ := set $store "password_env" "EVERSTEP_STORE_PASSWORD" }}
+{{- end -}}
+{{- if .Values.etcd.tlsSecret }}
+{{- $_ := set $store "ca" "/etc/everstep-etcd/ca.crt" }}
+{{- $_ := set $store "cert" "/etc/everstep-etcd/tls.crt" }}
+{{- $_ := set $store "key" "/etc/everstep-etcd/tls.key" }}
+{{- end -}}
+{{- with .Values.etcd.serverName }}{{ $_ := set $store "server_name" . }}{{ end -}}
+{{- /* These timeouts allow for slow image pulls, long queues, and replacing lost machines. */ -}}
+{{- $waits := dict "start_timeout_seconds" 3600 "return_timeout_seconds" 86400 -}}
+{{- $size := dict "nodes" (include "everstep.nodes" . | int) "devices_per_node" (include "everstep.gpusPerNode" . | int) -}}
+{{- $_ := set $job "cluster" (merge ($job.cluster | default dict) $size $waits) -}}
+{{- with .Values.script -}}
+{{- $script := dict "path" . "loop" "megatron" "arguments" ($.Values.args | default list) -}}
+{{- $_ := set $job "script" (merge $script ($job.script | default dict)) -}}
+{{- end -}}
+{{- if kindIs "slice" (dig "script" "arguments" "" $job) -}}
+{{- $words := list -}}
+{{- /* Helm reads all numbers as floats, and toString would turn 1000000 into 1e+06. */ -}}
+{{- range $job.script.arguments }}{{ $words = append $words (kindIs "string" . | ternary . (toJson .)) }}{{ end -}}
+{{- $_ := set $job.script "arguments" $words -}}
+{{- end -}}
+{{- $_ := set $job "job" ($job.job | default (include "everstep.name" .)) -}}
+{{- $_ := set $job "store" $store -}}
+{{- $_ := set $job "metrics" (dict "port" 9400 "agent_port" 9401) -}}
+{{- if include "everstep.watches" . -}}
+{{- $agents := include "everstep.selector" (list . "agent") | fromYaml -}}
+{{- $labels := list -}}
+{{- range $name, $value := $agents }}{{ $labels = append $labels (printf "%s=%s" $name $value) }}{{ end -}}
+{{- $places := dict "namespace" .Release.Namespace "pods" (join "," $labels) -}}
+{{- $_ := set $job "kubernetes" (merge $places $job.kubernetes) -}}
+{{- end -}}
+{{ toYaml $job }}
+{{- end -}}

@@ -1,0 +1,669 @@
+# NOTES.txt
+Job run1 runs on 4 nodes with 8 GPUs each.
+
+To see the job's status:
+  kubectl -n prod exec deploy/run1-controller -- everstep status /data/everstep/run1
+
+All processes of a job must run the same configuration. To change it, stop the job with a checkpoint,
+upgrade the release, and restart the agent pods. The job then resumes from that checkpoint:
+  kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
+  helm upgrade run1 ...
+  kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+
+Uninstalling the release keeps the PersistentVolumeClaim team-data and its checkpoints.
+# agents.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-agent
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: agent
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: agent
+  ports:
+    - {name: metrics, port: 9401, protocol: TCP}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: run1-agent
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: agent
+spec:
+  serviceName: run1-agent
+  replicas: 4
+  podManagementPolicy: Parallel
+  # All processes of a job must run the same configuration, so there are no rolling updates.
+  updateStrategy: {type: OnDelete}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+      app.kubernetes.io/component: agent
+  template:
+    metadata:
+      labels:
+        helm.sh/chart: everstep-0.4.0
+        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: everstep
+        app.kubernetes.io/instance: run1
+        app.kubernetes.io/component: agent
+    spec:
+      serviceAccountName: run1-agent
+      automountServiceAccountToken: false
+      # On SIGTERM the agent drains its node, which takes until the current step is done.
+      terminationGracePeriodSeconds: 630
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        # Checking the owner of every file in the run directory would take minutes.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      
+      tolerations:
+        - key: node.kubernetes.io/not-ready
+          operator: Exists
+          effect: NoExecute
+          tolerationSeconds: 30
+        - key: node.kubernetes.io/unreachable
+          operator: Exists
+          effect: NoExecute
+          tolerationSeconds: 30
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: everstep
+                  app.kubernetes.io/instance: run1
+                  app.kubernetes.io/component: agent
+      containers:
+        - name: agent
+          image: registry.example.com/megatron:1
+          imagePullPolicy: IfNotPresent
+          command: [everstep, agent, /etc/everstep/job.yaml]
+          args:
+            - --node=auto
+            - --run-dir=/data/everstep/run1
+            - --linger
+          env:
+            # Other nodes connect to the pod's IP address, so they need no DNS lookup.
+            - name: EVERSTEP_HOST
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+            # Before Kubernetes 1.28, the index comes from the hostname, which fails with hostNetwork.
+            - name: EVERSTEP_NODE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+            - name: EVERSTEP_KUBE_NODE
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+            - {name: HOME, value: /tmp}
+          ports:
+            - {name: metrics, containerPort: 9401, protocol: TCP}
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 10
+            failureThreshold: 360
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          resources:
+            limits:
+              memory: 256Gi
+              nvidia.com/gpu: 8
+            requests:
+              cpu: "8"
+              memory: 64Gi
+          volumeMounts:
+            - name: job
+              mountPath: /etc/everstep
+              readOnly: true
+            - name: scratch
+              mountPath: /tmp
+            - name: run
+              mountPath: /data
+            - name: shared-memory
+              mountPath: /dev/shm
+      volumes:
+        - name: job
+          configMap:
+            name: run1-job
+        - name: scratch
+          emptyDir: {}
+        - name: shared-memory
+          emptyDir:
+            medium: Memory
+            sizeLimit: 64Gi
+        - name: run
+          persistentVolumeClaim:
+            claimName: team-data
+# controller.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: run1-controller
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: controller
+spec:
+  replicas: 2
+  strategy:
+    rollingUpdate: {maxUnavailable: 1, maxSurge: 0}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+      app.kubernetes.io/component: controller
+  template:
+    metadata:
+      labels:
+        helm.sh/chart: everstep-0.4.0
+        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: everstep
+        app.kubernetes.io/instance: run1
+        app.kubernetes.io/component: controller
+      annotations:
+        checksum/job: 2fb962f790a7e73bdc240f97f6254e10bed38f0eb5c17f0d38203654df8eba20
+    spec:
+      serviceAccountName: run1-controller
+      # The leader stays for as long as nodes drain, in order to save the job.
+      terminationGracePeriodSeconds: 630
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        # Checking the owner of every file in the run directory would take minutes.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/name: everstep
+              app.kubernetes.io/instance: run1
+              app.kubernetes.io/component: controller
+      containers:
+        - name: controller
+          image: registry.example.com/megatron:1
+          imagePullPolicy: IfNotPresent
+          command: [everstep, controller, /etc/everstep/job.yaml]
+          args: [--run-dir, /data/everstep/run1, --name, $(POD_NAME), --linger]
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            - {name: HOME, value: /tmp}
+          ports:
+            - {name: metrics, containerPort: 9400, protocol: TCP}
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 10
+            failureThreshold: 360
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 20
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: "1"
+              memory: 1Gi
+          volumeMounts:
+            - name: job
+              mountPath: /etc/everstep
+              readOnly: true
+            - name: scratch
+              mountPath: /tmp
+            - name: run
+              mountPath: /data
+      volumes:
+        - name: job
+          configMap:
+            name: run1-job
+        - name: scratch
+          emptyDir: {}
+        - name: run
+          persistentVolumeClaim:
+            claimName: team-data
+# disruption-budgets.yaml
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: run1-agent
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: agent
+spec:
+  maxUnavailable: 1
+  # The pods of a finished job are not ready, and must not block a node drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+      app.kubernetes.io/component: agent
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: run1-controller
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: controller
+spec:
+  minAvailable: 1
+  # The pods of a finished job are not ready, and must not block a node drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+      app.kubernetes.io/component: controller
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: run1-etcd
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+      app.kubernetes.io/component: etcd
+# etcd.yaml
+# This Service is headless, so that a client connects to every member, and can retry on another.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-ready
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  clusterIP: None
+  selector:
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+# This Service is for etcdctl, and for agents started with its address. Its clusterIP is immutable.
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  selector:
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+  ports:
+    - {name: client, port: 2379, protocol: TCP}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: run1-etcd-peers
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  clusterIP: None
+  # Members find each other before they are ready.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+  ports:
+    - {name: peer, port: 2380, protocol: TCP}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: run1-etcd
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: etcd
+spec:
+  serviceName: run1-etcd-peers
+  replicas: 3
+  podManagementPolicy: Parallel
+  # A reinstalled job resumes from its checkpoints, and does not need etcd's old volumes.
+  persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+      app.kubernetes.io/component: etcd
+  template:
+    metadata:
+      labels:
+        helm.sh/chart: everstep-0.4.0
+        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: everstep
+        app.kubernetes.io/instance: run1
+        app.kubernetes.io/component: etcd
+    spec:
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        # Checking the owner of every file in the run directory would take minutes.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: everstep
+                    app.kubernetes.io/instance: run1
+                    app.kubernetes.io/component: etcd
+      containers:
+        - name: etcd
+          image: gcr.io/etcd-development/etcd:v3.6.14
+          command: [etcd]
+          args:
+            - --name=$(POD_NAME)
+            - --data-dir=/var/lib/etcd/data
+            - --listen-client-urls=http://0.0.0.0:2379
+            - --advertise-client-urls=http://$(POD_NAME).run1-etcd-peers.prod.svc:2379
+            - --listen-peer-urls=http://0.0.0.0:2380
+            - --initial-advertise-peer-urls=http://$(POD_NAME).run1-etcd-peers.prod.svc:2380
+            - --initial-cluster=run1-etcd-0=http://run1-etcd-0.run1-etcd-peers.prod.svc:2380,run1-etcd-1=http://run1-etcd-1.run1-etcd-peers.prod.svc:2380,run1-etcd-2=http://run1-etcd-2.run1-etcd-peers.prod.svc:2380
+            - --initial-cluster-token=prod-run1
+            # The plan of a large job exceeds etcd's default limit of 1.5 MB.
+            - --max-request-bytes=67108864
+            - --auto-compaction-mode=revision
+            - --auto-compaction-retention=100000
+            - --listen-metrics-urls=http://0.0.0.0:2381
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+          ports:
+            - {name: client, containerPort: 2379, protocol: TCP}
+            - {name: peer, containerPort: 2380, protocol: TCP}
+            - {name: metrics, containerPort: 2381, protocol: TCP}
+          # When all pods are deleted together, the job needs etcd while it saves.
+          lifecycle:
+            preStop:
+              sleep: {seconds: 25}
+          readinessProbe:
+            httpGet: {path: /health, port: metrics}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/etcd
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 8Gi
+# job-config.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: run1-job
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: job
+data:
+  job.yaml: |
+    cluster:
+      devices_per_node: 8
+      nodes: 4
+      return_timeout_seconds: 86400
+      start_timeout_seconds: 3600
+    job: run1
+    metrics:
+      agent_port: 9401
+      port: 9400
+    script:
+      arguments: --num-layers 32 --hidden-size 4096 --num-attention-heads 32 --seq-length
+        4096 --max-position-embeddings 4096 --tensor-model-parallel-size 8 --use-distributed-optimizer
+        --bf16 --micro-batch-size 1 --global-batch-size 256 --train-iters 100000 --lr
+        3e-4 --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer --data-path
+        /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+        --save /data/checkpoints --load /data/checkpoints --save-interval 1000
+      loop: megatron
+      path: /opt/Megatron-LM/pretrain_gpt.py
+    store:
+      endpoints:
+      - run1-etcd-ready.prod.svc:2379
+      kind: etcd
+# monitoring.yaml
+
+# network-policy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: run1
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: network
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: everstep
+      app.kubernetes.io/instance: run1
+  policyTypes: [Ingress]
+  ingress:
+    # Workers connect to each other on ephemeral ports.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: everstep
+              app.kubernetes.io/instance: run1
+    - ports:
+        - {port: metrics, protocol: TCP}
+# rights.yaml
+
+# run-claim.yaml
+
+# service-accounts.yaml
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: run1-controller
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: controller
+automountServiceAccountToken: false
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: run1-agent
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: agent
+automountServiceAccountToken: false
+# tests/status.yaml
+apiVersion: v1
+kind: Pod
+metadata:
+  name: run1-status
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: test
+  annotations:
+    helm.sh/hook: test
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 10001
+    runAsGroup: 10001
+    fsGroup: 10001
+    # Checking the owner of every file in the run directory would take minutes.
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile:
+      type: RuntimeDefault
+  
+  containers:
+    - name: status
+      image: registry.example.com/megatron:1
+      command: [everstep, status, /etc/everstep/job.yaml]
+      env:
+        - {name: HOME, value: /tmp}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities:
+          drop: [ALL]
+      resources:
+        requests: {cpu: 100m, memory: 256Mi}
+        limits: {memory: 1Gi}
+      volumeMounts:
+        - name: job
+          mountPath: /etc/everstep
+          readOnly: true
+        - name: scratch
+          mountPath: /tmp
+        - name: run
+          mountPath: /data
+  volumes:
+    - name: job
+      configMap:
+        name: run1-job
+    - name: scratch
+      emptyDir: {}
+    - name: run
+      emptyDir: {}
