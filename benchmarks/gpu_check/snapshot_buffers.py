@@ -36,6 +36,8 @@ def _copy_twice(size: int) -> None:
     memory = buffers.assign(0, file)
     host = torch.frombuffer(memory, dtype=torch.int64)
     end = torch.frombuffer(memory, dtype=torch.int64, offset=size - 8)
+    # On the emulator, `is_pinned` is always false until torch has pinned something itself.
+    torch.empty(1, pin_memory=True)
     for kind in "pageable", "pinned":
         host.zero_()
         began = time.perf_counter()
