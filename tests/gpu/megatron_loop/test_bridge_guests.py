@@ -5,15 +5,17 @@ from functools import partial
 import pytest
 import torch
 
-from tests.gpu.megatron_loop.bridge_jobs import EXACT, RECIPE, STOCK, write_base
+from tests.gpu.megatron_loop.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe, write_base
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.guests import (
+    SETTINGS,
     check_like_stock,
     degrees,
     run_with_guests,
     steps_with_equal_weights,
 )
 from tests.gpu.megatron_loop.jobs import kill
+from tests.gpu.megatron_loop.test_guests_fp8 import check_within_noise
 from tests.gpu.stock_megatron.bridge import with_bridge
 
 JOB = f"{EXACT} train.global_batch_size=8 model.sequence_parallel=True"
@@ -68,3 +70,16 @@ def test_full_fine_tuning_continues_at_reduced_tp(stock, tmp_path):
     job = run_guests(tmp_path, *given, gpus=4, faults=[kill(1, "backward", 1)])
     assert degrees(job) == [[2, 2], [2, 1]], job.run.output
     check_like_stock(job, stock(*given, ranks=4, **STOCK))
+
+
+@pytest.mark.chaos
+def test_fp8_with_delayed_scaling_continues_at_reduced_tp(stock, tmp_path):
+    model = f"{JOB} model.vocab_size=128 model.kv_channels=16 train.micro_batch_size=2"
+    # Each TP degree would initialize other weights.
+    first = stock(model, "train.train_iters=3", **STOCK).folder / "saved"
+    fp8 = "mixed_precision='bf16_with_fp8_delayed_scaling_mixed' train.global_batch_size=16"
+    given = model, fp8, f"checkpoint.pretrained_checkpoint='{first}'"
+    faults = [kill(2, "backward", 1)]
+    job = run_recipe(tmp_path, *given, TP2, gpus=4, faults=faults, settings=SETTINGS)
+    assert degrees(job) == [[2, 2], [2, 1]], job.run.output
+    check_within_noise(job, stock(*given, TP2, ranks=4, **STOCK), stock(*given, ranks=2, **STOCK))
