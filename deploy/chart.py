@@ -25,6 +25,7 @@ ADDED = ("store", "metrics")
 CHOICES = {
     "monitoring.operator": ["auto", "always", "never"],
     "agent.workload": ["statefulset", "job", "jobset"],
+    "etcd.tls": ["auto", "always", "never"],
     "etcd.mode": ["bundled", "external"],
     "image.pullPolicy": ["Always", "IfNotPresent", "Never"],
     "runDirectory.accessMode": ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"],
@@ -32,6 +33,19 @@ CHOICES = {
 LEAST = {"controller.replicas": 1, "agent.maxUnavailable": 0, "agent.pods": 0}
 OPEN = ("resources", "nodeSelector", "labels", "annotations", "serviceAccountAnnotations")
 """The values that hold Kubernetes objects, whose keys the API server validates."""
+CONTAINERS = {"type": "array", "minItems": 1, "items": {"type": "object", "required": ["name"]}}
+POD_TEMPLATE = {
+    "type": "object",
+    "additionalProperties": False,
+    "properties": {
+        "metadata": {
+            "type": "object",
+            "additionalProperties": False,
+            "properties": {"labels": {"type": "object"}, "annotations": {"type": "object"}},
+        },
+        "spec": {"type": "object", "properties": {"containers": CONTAINERS}},
+    },
+}
 
 
 def schema() -> dict[str, Any]:
@@ -67,6 +81,10 @@ def _typed(value: Any, path: str) -> dict[str, Any]:
     """Derive the schema of a value from its default."""
     name = path.rpartition(".")[2]
     match value:
+        case dict() if name == "podTemplate":
+            return POD_TEMPLATE
+        case str() if path == "volume.path":
+            return {"type": "string", "pattern": "^/."}
         case dict() if name in OPEN:
             return {"type": "object"}
         case dict():
@@ -120,8 +138,8 @@ README = """# The everstep Helm chart
 
 This chart runs a training job with one agent pod per node, two controllers, and either a bundled
 etcd or your own. [docs/kubernetes.md](../../docs/kubernetes.md) explains how to drain nodes,
-upgrade and uninstall. `examples/` has values for a single machine, for H100s with Kueue and JobSet,
-and for spot instances.
+upgrade and uninstall. `examples/` has values for Megatron's `pretrain_gpt.py`, InfiniBand, EFA, a
+single machine, H100s with Kueue and JobSet, and spot instances.
 
 `python -m deploy.chart` generates this page and values.schema.json.
 

@@ -17,9 +17,9 @@ volume:
   path: /data
 
 # -- Further settings (`everstep config` lists them) or, without `script`, a whole job file, such as
-# the output of `everstep megatron --dry-run`. The chart adds the
-# sections `store` and `metrics`. By default, `job.job` is the release name,
-# `job.cluster.start_timeout_seconds` is an hour, and `job.cluster.return_timeout_seconds` is a day.
+# the output of `everstep megatron --dry-run`. The chart adds the sections `store` and `metrics`. By
+# default, `job.job` is the release name, `job.cluster.start_timeout_seconds` is an hour, and
+# `job.cluster.return_timeout_seconds` is a day.
 job: {}
 
 image:
@@ -33,6 +33,10 @@ image:
   pullSecrets: []
 
 pods:
+  # -- User ID of the controllers and agents, which must be able to write to volume.claim.
+  user: 10001
+  # -- Group ID of the controllers and agents.
+  group: 10001
   # -- Annotations of the controller and agent pods.
   annotations: {}
   # -- Environment variables of all everstep containers, such as credentials for
@@ -73,6 +77,8 @@ controller:
   tolerations: []
   # -- Priority class of the controller pods.
   priorityClassName: ""
+  # -- Pod template that is merged into the controller pods, whose container is named `controller`.
+  podTemplate: {}
 
 agent:
   # -- Kind of workload that runs the agent pods, one per node: statefulset, job (an Indexed Job, on
@@ -83,10 +89,11 @@ agent:
   pods: 0
   # -- Resource name of the GPUs. Leave it empty to train on CPUs.
   deviceResource: nvidia.com/gpu
-  # -- Other resources of each agent pod, such as rdma/hca.
+  # -- Other resources of each agent pod, such as rdma/hca. The memory limit `auto` means none with
+  # `script`, and otherwise 256Gi plus the size of the snapshots.
   resources:
     requests: {cpu: "8", memory: 64Gi}
-    limits: {memory: 256Gi}
+    limits: {memory: auto}
   # -- Size of /dev/shm, which counts toward the pod's memory.
   sharedMemory: 64Gi
   # -- Runtime class of the agent pods, such as nvidia.
@@ -112,6 +119,11 @@ agent:
   maxUnavailable: 1
   # -- Kueue queue, for the workloads jobset and job.
   queue: ""
+  # -- Pod template that is merged into the agent pods, whose container is named `agent`. Use it for
+  # a security context, init containers, sidecars, labels, a scheduler, resource claims or envFrom.
+  podTemplate: {}
+  # -- Path of a script that bash sources before the agent starts, such as a cloud's NCCL settings.
+  source: ""
 
 etcd:
   # -- Which etcd the job uses: bundled deploys three members for this job, and external uses your
@@ -121,7 +133,11 @@ etcd:
   endpoints: []
   # -- Key prefix in an external etcd, such as /team-a.
   prefix: ""
-  # -- Secret with ca.crt, tls.crt and tls.key, for an external etcd with TLS.
+  # -- Whether the bundled etcd requires TLS and a client certificate: auto (with hostNetwork or
+  # etcd.tlsSecret), always or never. An upgrade cannot change this.
+  tls: auto
+  # -- Secret with ca.crt, tls.crt and tls.key. If it is empty and the bundled etcd has TLS, the
+  # chart generates one.
   tlsSecret: ""
   # -- Name in the members' certificates. It is required with TLS and several endpoints.
   serverName: ""

@@ -1,5 +1,9 @@
 {{/* The pod template of one node, for all workload kinds. */}}
 {{- define "everstep.agentPod" -}}
+{{- include "everstep.withPodTemplate" (list . "agent" (include "everstep.defaultAgentPod" .)) -}}
+{{- end -}}
+
+{{- define "everstep.defaultAgentPod" -}}
 metadata:
   labels: {{- include "everstep.labels" (list . "agent") | nindent 4 }}
   {{- with .Values.pods.annotations }}
@@ -63,7 +67,24 @@ spec:
     - name: agent
       image: {{ include "everstep.image" . }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
+      {{- with .Values.agent.source }}
+      command:
+        - bash
+        - -c
+        # The script must not see the agent's arguments. With exec, the agent gets SIGTERM.
+        - |
+          everstep_source=$1 everstep_command=("${@:2}")
+          set --
+          source "$everstep_source" || { echo "agent.source: $everstep_source returned $?." >&2; exit 1; }
+          exec "${everstep_command[@]}"
+        - bash
+        - {{ quote . }}
+        - everstep
+        - agent
+        - /etc/everstep/job.yaml
+      {{- else }}
       command: [everstep, agent, /etc/everstep/job.yaml]
+      {{- end }}
       args:
         - --node=auto
         - --run-dir={{ include "everstep.runDir" . }}
@@ -91,7 +112,7 @@ spec:
         - {name: metrics, containerPort: 9401, protocol: TCP}
       {{- include "everstep.probes" . | nindent 6 }}
       {{- include "everstep.containerSecurity" . | nindent 6 }}
-      {{- $resources := deepCopy .Values.agent.resources }}
+      {{- $resources := include "everstep.agentResources" . | fromYaml }}
       {{- with .Values.agent.deviceResource }}
       {{- $limits := merge (dict . (include "everstep.gpusPerNode" $ | int)) ($resources.limits | default dict) }}
       {{- $_ := set $resources "limits" $limits }}

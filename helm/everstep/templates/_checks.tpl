@@ -4,6 +4,8 @@
 {{- fail "Set nodes (the number of pods) and gpusPerNode (the GPUs per pod) to 1 or more." -}}
 {{- end -}}
 {{- include "everstep.checkScript" . -}}
+{{- include "everstep.checkVolume" . -}}
+{{- include "everstep.checkEtcdTls" . -}}
 {{- if not (include "everstep.readsScript" .) }}{{ include "everstep.checkLayout" . }}{{ end -}}
 {{- if and .Values.agent.pods (ne .Values.agent.workload "statefulset") -}}
 {{- fail (printf "agent.pods is %v, but a %s workload has a fixed number of pods. Set agent.pods to 0, or agent.workload to statefulset." .Values.agent.pods .Values.agent.workload) -}}
@@ -47,6 +49,16 @@
 {{- fail "args is set, but script is not. Set script to the path of the training script in the pods." -}}
 {{- else if not (or (hasKey .Values.job "model") (include "everstep.readsScript" .)) -}}
 {{- fail "Set script and args to your training script and its arguments, or set job to a job file with the sections model and train." -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "everstep.checkVolume" -}}
+{{- $path := (.Values.volume).path | default "/data" -}}
+{{- if and (ne $path "/data") (not (.Values.volume).claim) -}}
+{{- fail (printf "volume.path is %s, but volume.claim is not set. Name the PersistentVolumeClaim to mount there." $path) -}}
+{{- end -}}
+{{- if and (eq (include "everstep.dataVolume" .) "run") (not (include "everstep.isShared" .)) -}}
+{{- fail (printf "All pods mount volume.claim, so it cannot be %s. Remove runDirectory.accessMode, or name another claim in runDirectory.existingClaim." .Values.runDirectory.accessMode) -}}
 {{- end -}}
 {{- end -}}
 

@@ -54,15 +54,24 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- if eq .Values.runDirectory.accessMode "ReadWriteMany" }}true{{ end -}}
 {{- end -}}
 
-{{/* Pod Security "restricted". */}}
 {{- define "everstep.podSecurity" -}}
+{{- /* With fsGroup, the kubelet could change the group of every file on the user's own volume. */ -}}
+{{- include "everstep.runAs" (set (pick .Values.pods "user" "group") "keepOwners" (.Values.volume).claim) -}}
+{{- end -}}
+
+{{/* Pod Security "restricted", unless the user is root. */}}
+{{- define "everstep.runAs" -}}
+{{- $user := dig "user" 10001 . | int -}}
+{{- $group := dig "group" 10001 . | int -}}
 securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
+  runAsNonRoot: {{ ne $user 0 }}
+  runAsUser: {{ $user }}
+  runAsGroup: {{ $group }}
+  {{- if not .keepOwners }}
+  fsGroup: {{ $group }}
   # Checking the owner of every file in the run directory would take minutes.
   fsGroupChangePolicy: OnRootMismatch
+  {{- end }}
   seccompProfile:
     type: RuntimeDefault
 {{- end -}}
@@ -100,7 +109,7 @@ securityContext:
   persistentVolumeClaim:
     claimName: {{ .Values.volume.claim }}
 {{- end }}
-{{- with .Values.etcd.tlsSecret }}
+{{- with include "everstep.etcdSecret" . }}
 - name: etcd-tls
   secret:
     secretName: {{ . }}
@@ -124,7 +133,7 @@ securityContext:
 - name: {{ . }}
   mountPath: {{ $.Values.volume.path }}
 {{- end }}
-{{- if .Values.etcd.tlsSecret }}
+{{- if include "everstep.etcdSecret" . }}
 - name: etcd-tls
   mountPath: /etc/everstep-etcd
   readOnly: true

@@ -34,7 +34,7 @@
 {{- $_ := set $store "user" . }}
 {{- $_ := set $store "password_env" "EVERSTEP_STORE_PASSWORD" }}
 {{- end -}}
-{{- if .Values.etcd.tlsSecret }}
+{{- if include "everstep.etcdSecret" . }}
 {{- $_ := set $store "ca" "/etc/everstep-etcd/ca.crt" }}
 {{- $_ := set $store "cert" "/etc/everstep-etcd/tls.crt" }}
 {{- $_ := set $store "key" "/etc/everstep-etcd/tls.key" }}

@@ -1,8 +1,10 @@
 {{- if eq .Values.etcd.mode "bundled" }}
 {{- $name := printf "%s-etcd" (include "everstep.name" .) -}}
+{{- $tls := include "everstep.hasEtcdTls" . -}}
+{{- $scheme := empty $tls | ternary "http" "https" -}}
 {{- $members := list -}}
 {{- range $number := until 3 }}
-{{- $members = append $members (printf "%s-%d=http://%s-%d.%s-peers.%s.svc:2380" $name $number $name $number $name $.Release.Namespace) }}
+{{- $members = append $members (printf "%s-%d=%s://%s-%d.%s-peers.%s.svc:2380" $name $number $scheme $name $number $name $.Release.Namespace) }}
 {{- end }}
 # This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
@@ -60,7 +62,7 @@ spec:
       labels: {{- include "everstep.labels" (list . "etcd") | nindent 8 }}
     spec:
       automountServiceAccountToken: false
-      {{- include "everstep.podSecurity" . | nindent 6 }}
+      {{- include "everstep.runAs" dict | nindent 6 }}
       {{- include "everstep.pullSecrets" . | nindent 6 }}
       {{- with .Values.etcd.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
@@ -82,11 +84,12 @@ spec:
           command: [etcd]
           args:
             - --name=$(POD_NAME)
-            - --data-dir=/var/lib/etcd/data
-            - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc:2379
-            - --listen-peer-urls=http://0.0.0.0:2380
-            - --initial-advertise-peer-urls=http://$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc:2380
+            {{- /* A volume left by an install without TLS holds the members' http URLs. */}}
+            - --data-dir=/var/lib/etcd/data{{ if $tls }}-tls{{ end }}
+            - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
+            - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc:2379
+            - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
+            - --initial-advertise-peer-urls={{ $scheme }}://$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc:2380
             - --initial-cluster={{ join "," $members }}
             - --initial-cluster-token={{ .Release.Namespace }}-{{ .Release.Name }}
             # The plan of a large job exceeds etcd's default limit of 1.5 MB.
@@ -94,6 +97,14 @@ spec:
             - --auto-compaction-mode=revision
             - --auto-compaction-retention=100000
             - --listen-metrics-urls=http://0.0.0.0:2381
+            {{- if $tls }}
+            {{- range list "" "peer-" }}
+            - --{{ . }}client-cert-auth
+            - --{{ . }}trusted-ca-file=/etc/everstep-etcd/ca.crt
+            - --{{ . }}cert-file=/etc/everstep-etcd/tls.crt
+            - --{{ . }}key-file=/etc/everstep-etcd/tls.key
+            {{- end }}
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom:
@@ -115,6 +126,15 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/etcd
+      {{- if $tls }}
+            - name: etcd-tls
+              mountPath: /etc/everstep-etcd
+              readOnly: true
+      volumes:
+        - name: etcd-tls
+          secret:
+            secretName: {{ include "everstep.etcdSecret" . }}
+      {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

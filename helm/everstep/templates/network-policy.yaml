@@ -1,5 +1,5 @@
 {{- /* Pods with hostNetwork share their host's address, so a policy cannot select them. */ -}}
-{{- if and .Values.networkPolicy.enabled (not .Values.agent.hostNetwork) }}
+{{- if and .Values.networkPolicy.enabled (not (include "everstep.usesHostNetwork" .)) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

@@ -18,6 +18,7 @@ Object = dict[str, Any]
 HERE = Path(__file__).parent
 CHART = HERE.parents[2] / "helm" / "everstep"
 EXAMPLES = tuple(sorted(path.stem for path in (CHART / "examples").glob("*.yaml")))
+RDMA = ("values-efa", "values-infiniband")
 VERSIONS = ("1.28", "1.31", "1.34", kubernetes_validate.latest_version())
 
 

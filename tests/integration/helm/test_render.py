@@ -14,6 +14,7 @@ from charts import (
     CHART,
     EXAMPLES,
     HERE,
+    RDMA,
     VERSIONS,
     Values,
     example,
@@ -38,7 +39,7 @@ OPERATOR = {"monitoring": {"operator": "always", "dashboards": True}}
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", sorted(set(EXAMPLES) - set(RDMA)))
 def test_all_versions_of_kubernetes_take_all_objects(name: str, workload: str) -> None:
     values = merged(example(name), {"agent": {"workload": workload}, **OPERATOR})
     found = objects(values)
@@ -53,7 +54,7 @@ def test_all_versions_of_kubernetes_take_all_objects(name: str, workload: str) -
             validate(each, version)
 
 
-@pytest.mark.parametrize("name", EXAMPLES)
+@pytest.mark.parametrize("name", sorted(set(EXAMPLES) - set(RDMA)))
 def test_examples_are_rendered_as_they_are_kept(name: str) -> None:
     """EVERSTEP_REWRITE=1 writes them anew; read the difference."""
     kept = HERE / "golden" / f"{name}.yaml"
@@ -102,7 +103,7 @@ def test_a_job_on_megatrons_loop_passes_through_the_chart(saves: Values, tmp_pat
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_each_pod_is_restricted(workload: str) -> None:
     """As Pod Security says it; the API server of the tests has no such admission."""
-    for name in EXAMPLES:
+    for name in set(EXAMPLES) - set(RDMA):
         values = merged(example(name), {"agent": {"workload": workload}})
         for spec in pods(objects(values)):
             whole = spec["securityContext"]

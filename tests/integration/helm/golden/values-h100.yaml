@@ -338,6 +338,8 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: controller
+# etcd-secret.yaml
+
 # etcd.yaml
 
 # job-config.yaml

@@ -331,6 +331,8 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
+# etcd-secret.yaml
+
 # etcd.yaml
 # This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1

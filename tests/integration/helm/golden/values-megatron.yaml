@@ -73,9 +73,6 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001
-        # Checking the owner of every file in the run directory would take minutes.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       
@@ -141,7 +138,6 @@ spec:
               drop: [ALL]
           resources:
             limits:
-              memory: 256Gi
               nvidia.com/gpu: 8
             requests:
               cpu: "8"
@@ -210,9 +206,6 @@ spec:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001
-        # Checking the owner of every file in the run directory would take minutes.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       
@@ -341,6 +334,8 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
+# etcd-secret.yaml
+
 # etcd.yaml
 # This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
@@ -631,9 +626,6 @@ spec:
     runAsNonRoot: true
     runAsUser: 10001
     runAsGroup: 10001
-    fsGroup: 10001
-    # Checking the owner of every file in the run directory would take minutes.
-    fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
   

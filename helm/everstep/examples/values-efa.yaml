@@ -1,0 +1,31 @@
+# pretrain_gpt.py on EKS with the EFA device plugin. The image needs libfabric and aws-ofi-nccl.
+image: {repository: registry.example.com/megatron, tag: "1"}
+nodes: 4
+gpusPerNode: 8
+volume: {claim: team-data, path: /data}
+script: /opt/Megatron-LM/pretrain_gpt.py
+args: >-
+  --num-layers 32 --hidden-size 4096 --num-attention-heads 32
+  --seq-length 4096 --max-position-embeddings 4096
+  --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16
+  --micro-batch-size 1 --global-batch-size 256 --train-iters 100000 --lr 3e-4
+  --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
+  --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+  --save /data/checkpoints --load /data/checkpoints --save-interval 1000
+# RDMA locks memory. IPC_LOCK lifts the memlock limit, but only for root.
+pods: {user: 0, group: 0}
+agent:
+  nodeSelector: {node.kubernetes.io/instance-type: p5.48xlarge}
+  # EFA traffic cannot leave its zone.
+  topologyKey: topology.kubernetes.io/zone
+  resources:
+    requests: {cpu: "180", memory: 1500Gi}
+    limits: {vpc.amazonaws.com/efa: 32, hugepages-2Mi: 5Gi}
+  podTemplate:
+    spec:
+      containers:
+        - name: agent
+          securityContext:
+            capabilities: {add: [IPC_LOCK]}
+          env:
+            - {name: FI_PROVIDER, value: efa}

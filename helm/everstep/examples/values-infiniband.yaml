@@ -1,0 +1,30 @@
+# pretrain_gpt.py over InfiniBand, with the RDMA shared device plugin of NVIDIA's Network Operator.
+image: {repository: registry.example.com/megatron, tag: "1"}
+nodes: 4
+gpusPerNode: 8
+volume: {claim: team-data, path: /data}
+script: /opt/Megatron-LM/pretrain_gpt.py
+args: >-
+  --num-layers 32 --hidden-size 4096 --num-attention-heads 32
+  --seq-length 4096 --max-position-embeddings 4096
+  --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16
+  --micro-batch-size 1 --global-batch-size 256 --train-iters 100000 --lr 3e-4
+  --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
+  --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+  --save /data/checkpoints --load /data/checkpoints --save-interval 1000
+# RDMA locks memory. IPC_LOCK lifts the memlock limit, but only for root.
+pods: {user: 0, group: 0}
+agent:
+  resources:
+    requests: {cpu: "90", memory: 1Ti}
+    # `kubectl describe node` shows what your cluster calls this resource.
+    limits: {rdma/rdma_shared_device_a: 1}
+  podTemplate:
+    spec:
+      containers:
+        - name: agent
+          securityContext:
+            capabilities: {add: [IPC_LOCK]}
+          env:
+            # Fail instead of falling back to TCP.
+            - {name: NCCL_NET, value: IB}

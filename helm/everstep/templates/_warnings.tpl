@@ -1,0 +1,58 @@
+{{/* The warnings in the notes of an install or upgrade, each on a line of its own. */}}
+{{- define "everstep.warnings" -}}
+{{- include "everstep.ignoredValues" . -}}
+{{- include "everstep.podWarnings" . -}}
+{{- if and (include "everstep.wantsEtcdTls" .) (not (include "everstep.hasEtcdTls" .)) }}
+WARNING: Any pod can connect to this job's etcd, which was installed without TLS. To protect it, run `helm uninstall`, which saves the job, and install it again.
+{{- end -}}
+{{- end -}}
+
+{{/* Earlier versions of the chart accepted these values, so they are not errors. */}}
+{{- define "everstep.ignoredValues" -}}
+{{- if and .Values.agent.queue (eq .Values.agent.workload "statefulset") }}
+WARNING: agent.queue has no effect on a StatefulSet. Set agent.workload to job or jobset.
+{{- end -}}
+{{- $run := .Values.runDirectory -}}
+{{- if and (include "everstep.existingClaim" .) (or $run.storageClass (ne $run.size "1Ti")) }}
+WARNING: runDirectory.size and runDirectory.storageClass have no effect on the existing claim {{ include "everstep.claim" . }}.
+{{- end -}}
+{{- if and (include "everstep.runsOnVolume" .) (ne $run.path "/var/lib/everstep") }}
+WARNING: runDirectory.path has no effect without runDirectory.existingClaim. The run directory is {{ include "everstep.runDir" . }}.
+{{- end -}}
+{{- $etcd := .Values.etcd -}}
+{{- if eq $etcd.mode "external" -}}
+{{- range $name, $default := dict "size" "8Gi" "storageClass" "" "nodeSelector" dict "tolerations" list -}}
+{{- if and (get $etcd $name) (not (deepEqual (get $etcd $name) $default)) }}
+WARNING: etcd.{{ $name }} has no effect on an external etcd.
+{{- end -}}
+{{- end -}}
+{{- else if $etcd.endpoints }}
+WARNING: etcd.endpoints has no effect on the bundled etcd. Set etcd.mode to external.
+{{- end -}}
+{{- if and $etcd.authSecret (not $etcd.user) }}
+WARNING: etcd.authSecret has no effect without etcd.user.
+{{- end -}}
+{{- if and .Values.networkPolicy.enabled (include "everstep.usesHostNetwork" .) }}
+WARNING: networkPolicy.enabled has no effect with hostNetwork. Protect the nodes with a firewall, and set it to false.
+{{- end -}}
+{{- end -}}
+
+{{- define "everstep.podWarnings" -}}
+{{- $pod := include "everstep.agentPod" . | fromYaml -}}
+{{- $agent := first $pod.spec.containers -}}
+{{- $user := include "everstep.userOf" (list $pod $agent) -}}
+{{- if and (ne $user "0") (or ($agent.securityContext).privileged (($agent.securityContext).capabilities).add) }}
+WARNING: The agents run as user {{ $user }}, but added capabilities, such as IPC_LOCK, work only for root. Set pods.user to 0.
+{{- end -}}
+{{- $controller := include "everstep.controllerPod" . | fromYaml -}}
+{{- $other := include "everstep.userOf" (list $controller (first $controller.spec.containers)) -}}
+{{- if ne $user $other }}
+WARNING: The agents run as user {{ $user }} and the controllers as {{ $other }}, but they write to the same directories. Use pods.user for both.
+{{- end -}}
+{{- $needed := include "everstep.snapshotGiB" . -}}
+{{- with (($agent.resources).limits).memory -}}
+{{- if lt (include "everstep.gibibytes" . | float64) (float64 $needed) }}
+WARNING: The agents' memory limit is {{ . }}, but each node's snapshots need {{ $needed }}Gi. Raise agent.resources.limits.memory, or set it to auto.
+{{- end -}}
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,85 @@
+"""The script's arguments reach the job file, and no value is silently ignored."""
+
+from __future__ import annotations
+
+import helm_python as helm
+import pytest
+import yaml
+from charts import CHART, EXAMPLES, Values, example, find, merged, objects, render
+
+MEGATRON = example("values-megatron")
+
+
+def warnings(values: Values) -> list[str]:
+    return [line for line in render(values)["NOTES.txt"].splitlines() if line.startswith("WARNING")]
+
+
+def container(**fields: object) -> Values:
+    return {"agent": {"podTemplate": {"spec": {"containers": [{"name": "agent", **fields}]}}}}
+
+
+def test_the_manual_begins_with_the_megatron_example() -> None:
+    page = (CHART.parents[1] / "docs" / "kubernetes.md").read_text()
+    assert yaml.safe_load(page.split("```")[1].removeprefix("yaml")) == MEGATRON
+
+
+def test_numbers_among_the_arguments_become_strings() -> None:
+    found = objects(MEGATRON | {"args": ["--train-iters", 10**7, "--lr", 1e-5, "--min-lr", "1e-6"]})
+    script = yaml.safe_load(find(found, "ConfigMap", "-job")["data"]["job.yaml"])["script"]
+    assert script["arguments"][1::2] == ["10000000", "0.00001", "1e-6"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"nodes": 0}, "Set nodes"),
+        ({"script": ""}, "args is set, but script is not"),
+        ({"script": "", "args": ""}, "Set script and args"),
+        ({"job": {"cluster": {"nodes": 2}}}, "nodes is 4, but job.cluster.nodes is 2"),
+        ({"job": {"script": {"path": "other.py"}}}, "Both script and job"),
+        ({"volume": {"claim": "", "path": "/mnt"}}, "volume.claim is not set"),
+        ({"volume": {"path": "data"}}, "volume.path"),
+        ({"runDirectory": {"accessMode": "ReadWriteOnce"}}, "All pods mount volume.claim"),
+        ({"agent": {"podTemplate": {"schedulerName": "volcano"}}}, "schedulerName"),
+        (
+            {"agent": {"podTemplate": {"metadata": {"labels": {"app.kubernetes.io/name": "a"}}}}},
+            "finds its pods",
+        ),
+        (container(name="pytorch"), "use the name agent"),
+        (merged(container(command=["run"]), {"agent": {"source": "/a"}}), "source has no effect"),
+        ({"etcd": {"mode": "external", "tls": "always"}}, "etcd.tls has no effect"),
+        ({"etcd": {"tlsSecret": "own", "tls": "never"}}, "etcd.tls is never"),
+    ],
+)
+def test_a_value_that_would_be_ignored_is_rejected(changes: Values, message: str) -> None:
+    with pytest.raises(helm.HelmError, match=message):
+        render(merged(MEGATRON, changes))
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"agent": {"queue": "a"}}, "agent.queue has no effect"),
+        ({"agent": {"hostNetwork": True}}, "networkPolicy.enabled has no effect"),
+        ({"runDirectory": {"size": "2Ti"}}, "existing claim team-data"),
+        ({"runDirectory": {"path": "/run"}}, "run directory is /data/everstep/run1"),
+        ({"etcd": {"endpoints": ["a:1"]}}, "Set etcd.mode to external"),
+        ({"etcd": {"mode": "external", "endpoints": ["a:1"], "size": "1Gi"}}, "etcd.size"),
+        ({"etcd": {"authSecret": "login"}}, "without etcd.user"),
+        (container(securityContext={"capabilities": {"add": ["IPC_LOCK"]}}), "only for root"),
+        (container(securityContext={"runAsUser": 0}), "user 0 and the controllers as 10001"),
+        (
+            container(resources={"limits": {"memory": "0.5Ti"}})
+            | {"job": {"megatron": {"state_bytes": 342 << 30}}},
+            "limit is 0.5Ti, but each node's snapshots need 513Gi",
+        ),
+    ],
+)
+def test_the_notes_warn_of_values_that_do_not_work(changes: Values, message: str) -> None:
+    (warning,) = warnings(merged(MEGATRON, changes))
+    assert message in warning
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_the_examples_give_no_warning(name: str) -> None:
+    assert warnings(example(name)) == []
