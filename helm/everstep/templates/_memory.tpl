@@ -1,4 +1,4 @@
-{{/* The GiB that a node's six snapshots take, or 0 unless a dry run has measured the state. */}}
+{{/* The GiB that a node's six snapshots take, or 0 unless a dry run has estimated the state. */}}
 {{- define "everstep.snapshotGiB" -}}
 {{- $megatron := .Values.job.megatron | default dict -}}
 {{- $state := eq (toJson $megatron.snapshots) "false" | ternary 0 $megatron.state_bytes | int64 -}}

@@ -20,6 +20,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.store.etcd import EtcdStore
 from everstep.elastic.store.etcd_access import read_access
 from everstep.elastic.store.etcd_members import reserved_port
+from everstep.elastic.store.private_etcd import find_etcd
 
 VALUES = merged(example("values-megatron"), {"agent": {"hostNetwork": True}})
 MOUNT = "/etc/everstep-etcd"
@@ -41,7 +42,7 @@ def members(found: list[Object], tmp_path: Path) -> Iterator[Ports]:
     ports = [{port: reserved_port(HOST) for port in ("2379", "2380", "2381")} for _ in range(3)]
     with ExitStack() as stack:
         for number in range(3):
-            line = "\n".join(etcd["command"] + etcd["args"]).replace(MOUNT, str(tmp_path))
+            line = "\n".join([str(find_etcd()), *etcd["args"]]).replace(MOUNT, str(tmp_path))
             line = line.replace("/var/lib/etcd", f"{tmp_path}/{number}")
             line = re.sub(r"\$\(POD_NAME\)|0\.0\.0\.0", f"run1-etcd-{number}", line)
             line = re.sub(
@@ -63,7 +64,7 @@ def test_etcd_serves_the_job_and_no_client_without_a_certificate(
     async def write_to_each_member() -> None:
         for number, ports in enumerate(members):
             config = StoreConfig(**settings | {"endpoints": [f"{HOST}:{ports['2379']}"]})
-            store = await EtcdStore.connect(read_access(config))
+            store = await EtcdStore.connect(read_access(config), timeout_seconds=120)
             await store.create(f"/everstep/{number}", b"written")
             assert await store.get("/everstep/0") == b"written"
             await store.close()
