@@ -29,6 +29,7 @@ CPU_INDEX := https://download.pytorch.org/whl/cpu
 REQUIREMENTS := $(firstword $(shell cat pyproject.toml constraints.txt | cksum))
 STAMP := $(VENV)/.everstep-$(TORCH)-$(REQUIREMENTS)
 KUBE_STAMP := $(VENV)/.kube-$(REQUIREMENTS)
+KUBE_PROGRAMS := $(VENV)/packages/kubernetes/.kubernetes-$(KUBERNETES)-helm-$(HELM)
 CONDA_STAMP := $(CONDA)/.python-$(CONDA_PYTHON)-torch-$(CONDA_TORCH)-megatron-$(NEWEST_MEGATRON)
 VENDOR_STAMP := $(VENDOR)/.python-$(VENDOR_PYTHON)-torch-$(VENDOR_TORCH)-megatron-$(NEWEST_MEGATRON)-$(REQUIREMENTS)
 # Suites inherit this, so that a new commit does not reinstall everstep under running tests.
@@ -120,6 +121,12 @@ test-all: setup-all conda-setup ## Run the tests that `make test` leaves out (mo
 		test-megatron-loop test-services test-jobs test-slurm test-rest test-engine test-gloo test-cuda \
 		test-weights test-scripts test-gpu-check test-oldest-megatron test-installed test-vendor test-newest-torch
 
+kube-test: kube-install $(MEGATRON) $(VENV)/packages/engine ## Run the Helm chart on a local Kubernetes control plane (needs micromamba)
+	$(call path,$(MEGATRON)) $(PYTEST) tests/e2e/kubernetes
+
+slurm-test: $(MEGATRON) $(VENV)/packages/engine ## Run jobs on a local Slurm cluster (needs `make system-tools`)
+	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) tests/e2e/slurm
+
 # These files of tests/e2e/jobs run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
 
@@ -136,7 +143,7 @@ chaos: setup-all conda-setup $(CONDA)/packages/loaders $(CONDA)/packages/nvrx te
 		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
 
 PEERS := $(VENV)-peers
-bench: $(KUBE_STAMP) $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
+bench: kube-install $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
 	$(BIN)/python -m benchmarks.uneven
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
@@ -182,7 +189,7 @@ test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine
 # The suites of `make test-all` in .venv.
 
 SERVICE_TESTS := $(addprefix tests/integration/,store processes helm images)
-test-services: $(KUBE_STAMP)
+test-services: kube-install
 	$(PYTEST) $(SERVICE_TESTS)
 
 test-jobs: $(KUBE_STAMP)
@@ -197,11 +204,9 @@ test-cuda: $(STAMP)
 test-weights: $(VENV)/packages/transformers4
 	$(PYTEST) tests/e2e/weights
 
-test-kubernetes: $(KUBE_STAMP)
-	PATH="$(abspath $(BIN)):$$PATH" $(PYTEST) tests/e2e/kubernetes
+test-kubernetes: kube-test
 
-test-slurm: $(STAMP)
-	$(if $(shell command -v slurmctld),$(SUDO)) $(PYTEST) tests/e2e/slurm
+test-slurm: slurm-test
 
 # The simulation has no deadlines in real time, so it can take what the other suites leave idle.
 test-planted-bugs: $(STAMP)
@@ -277,6 +282,8 @@ system-tools: ## Install g++, Slurm, Prometheus and Chromium, without which some
 
 conda-install: $(COMMIT_STAMP) ## Install the last commit into .venv-conda (needs micromamba)
 
+kube-install: $(KUBE_STAMP) $(KUBE_PROGRAMS) ## Add Helm, kubectl and a Kubernetes control plane to .venv (needs micromamba)
+
 engine-install: $(CONDA)/packages/engine ## Add Transformer Engine to .venv-conda, for the GPU emulator
 
 clean: ## Remove runs and caches, but keep .venv*
@@ -284,7 +291,7 @@ clean: ## Remove runs and caches, but keep .venv*
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # What `make test-all` needs in each environment.
-setup-all: $(KUBE_STAMP) $(VENV)/packages/transformers4
+setup-all: kube-install $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/transformers4
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge)
 
 # The stamp is written last, so that an interrupted installation is retried. One test needs
@@ -310,6 +317,13 @@ $(KUBE_STAMP): $(STAMP)
 	touch $@
 
 NEEDS_MICROMAMBA = @command -v micromamba || { echo "$(@D) needs micromamba on PATH."; exit 2; }
+
+$(KUBE_PROGRAMS): | $(STAMP)
+	$(NEEDS_MICROMAMBA)
+	rm -rf $(@D)
+	micromamba create --yes --quiet --prefix $(abspath $(@D)) --channel conda-forge \
+		kubernetes-server=$(KUBERNETES) kubernetes-client=$(KUBERNETES) kubernetes-helm=$(HELM)
+	touch $@
 
 # conda-forge's Python is common, and lacks some system calls. Stock Megatron imports triton.
 $(CONDA_STAMP):

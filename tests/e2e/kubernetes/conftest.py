@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.kubernetes.cluster import FOLDER, Cluster, running_cluster
+from tests.e2e.kubernetes.cluster import Cluster, running_cluster
 
 
 @pytest.fixture(scope="session")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A control plane without nodes; a test registers its own, and has a namespace of its own."""
-    if FOLDER not in os.environ:
-        pytest.skip(f"{FOLDER} names no folder with a control plane")
     with running_cluster(tmp_path_factory.mktemp("kube")) as found:
         yield found

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import helm_python as helm
 import pytest
 
 from everstep.elastic.run_files.job_stats import Condition, JobStats
@@ -22,7 +21,8 @@ from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.jobs.launcher import EVERSTEP, FOUR_WORKERS, ONE_PIECE, Run, run_job, wait_for
-from tests.e2e.kubernetes.cluster import Cluster, Kubelet
+from tests.e2e.kubernetes.cluster import Cluster
+from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.integration.helm.charts import CHART, Values, merged
 
 NAMESPACE = "training"
@@ -43,7 +43,6 @@ class Job:
 
     cluster: Cluster
     kubelet: Kubelet
-    config: helm.Config
     values: Values
     run_dir: Path
     _figures: JobStats = field(default_factory=JobStats)
@@ -114,15 +113,12 @@ def job(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     }
     kubelet = Kubelet(cluster, MACHINES, folder)
     try:
-        with (
-            kubelet.serving(),
-            helm.Config(kubeconfig_path=cluster.kubeconfig, namespace=NAMESPACE) as config,
-        ):
-            config.install(str(CHART), "run1", values)
-            found = Job(cluster, kubelet, config, values, folder / "run1-run" / "run")
+        with kubelet.serving():
+            cluster.helm("-n", NAMESPACE, "install", "run1", CHART, values=values)
+            found = Job(cluster, kubelet, values, folder / "run1-run" / "run")
             found.goes_on()
             yield found
-            config.uninstall("run1", ignore_not_found=True)
+            cluster.helm("-n", NAMESPACE, "uninstall", "run1", "--ignore-not-found")
     finally:
         asyncio.run(etcd.stop())
 
@@ -210,14 +206,14 @@ def test_a_job_is_changed_while_it_is_saved(job: Job) -> None:
     saved = job.status()
     assert saved.condition == "saved" and saved.checkpoint == saved.step >= before.step
     longer = merged(job.values, {"job": {"train": {"steps": 2_000_000}}})
-    job.config.upgrade(str(CHART), "run1", longer)
+    job.cluster.helm("-n", NAMESPACE, "upgrade", "run1", CHART, values=longer)
     job.kubectl("delete", "pod", "-l", "app.kubernetes.io/component=agent")
     job.goes_on()
     assert "steps: 2000000" in (job.run_dir / "config.yaml").read_text()
 
 
 def test_the_losses_are_those_of_an_undisturbed_run(job: Job, tmp_path: Path) -> None:
-    job.config.uninstall("run1")
+    job.cluster.helm("-n", NAMESPACE, "uninstall", "run1")
     job.kubectl("wait", "--for=delete", "pods", "--all", "--timeout=180s")
     steps = Run(job.run_dir, 0, "", ()).steps
     same = f"train.steps={len(steps)}", f"train.decay_steps={DECAY_STEPS}"

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
-import helm_python as helm
 import pytest
 from kubernetes import client
 
-from tests.e2e.kubernetes.cluster import Cluster, Kubelet
+from tests.e2e.kubernetes.cluster import Cluster
+from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.programs import CommandFailed
 from tests.integration.helm.charts import CHART, Values, example, merged
 
 NAMESPACE = "release"
@@ -19,19 +20,17 @@ KINDS = (
     "poddisruptionbudgets,networkpolicies,roles,rolebindings,secrets,persistentvolumeclaims"
 )
 WAIT_SECONDS = 180
+WAIT = "--wait", f"--timeout={WAIT_SECONDS}s"
 
 
 @pytest.fixture(scope="module")
-def config(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm.Config]:
+def helm(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory):
     """Helm in a namespace of three nodes where containers only seem to run."""
     cluster.kubectl("create", "namespace", NAMESPACE)
-    cluster.make_volumes(5)
+    cluster.make_volumes(12)
     files = tmp_path_factory.mktemp("release")
-    with (
-        Kubelet(cluster, ("a", "b", "c"), files, starts=False).serving(),
-        helm.Config(kubeconfig_path=cluster.kubeconfig, namespace=NAMESPACE) as found,
-    ):
-        yield found
+    with Kubelet(cluster, ("a", "b", "c"), files, starts=False).serving():
+        yield partial(cluster.helm, "-n", NAMESPACE)
 
 
 @pytest.fixture
@@ -56,10 +55,10 @@ def image(cluster: Cluster) -> str:
 
 
 def test_controllers_have_the_rights_that_they_use_and_no_others(
-    cluster: Cluster, config: helm.Config, values: Values
+    cluster: Cluster, helm, values: Values
 ) -> None:
     signals = {"watch": True, "replace_lost_pods_after_seconds": 60.0}
-    config.install(str(CHART), "run1", merged(values, {"job": {"kubernetes": signals}}))
+    helm("install", "run1", CHART, values=merged(values, {"job": {"kubernetes": signals}}))
 
     asks = client.AuthorizationV1Api(cluster.connect())
 
@@ -75,14 +74,11 @@ def test_controllers_have_the_rights_that_they_use_and_no_others(
         assert not may("controller", verb, kind)
     assert not may("controller", "delete", "pods", "default")
     assert not may("agent", "list", "nodes") and not may("agent", "list", "pods")
-    config.uninstall("run1", wait="watcher", timeout=WAIT_SECONDS)
+    helm("uninstall", "run1", *WAIT)
 
 
-def test_a_release_from_its_install_to_its_end(
-    cluster: Cluster, config: helm.Config, values: Values
-) -> None:
-    chart = helm.Chart.load(CHART)
-    config.install(chart, "run1", values, wait="watcher", timeout=WAIT_SECONDS)
+def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm, values: Values) -> None:
+    helm("install", "run1", CHART, *WAIT, values=values)
     assert {
         "deployment.apps/run1-controller",
         "statefulset.apps/run1-agent",
@@ -93,38 +89,39 @@ def test_a_release_from_its_install_to_its_end(
     } <= there(cluster)
 
     longer = merged(values, {"job": {"train": {"steps": 20_000}}})
-    config.upgrade(chart, "run1", longer, wait="watcher", timeout=WAIT_SECONDS)
+    helm("upgrade", "run1", CHART, *WAIT, values=longer)
     job = cluster.kubectl("-n", NAMESPACE, "get", "configmap", "run1-job", "-o", "yaml")
     assert "steps: 20000" in job
 
-    with pytest.raises(helm.HelmError, match="cannot be changed to ReadWriteOnce"):
+    with pytest.raises(CommandFailed, match="cannot be changed to ReadWriteOnce"):
         other = {"runDirectory": {"accessMode": "ReadWriteOnce"}, "controller": {"replicas": 1}}
         elsewhere = {"job": {"checkpoint": {"location": "/elsewhere"}}}
-        config.upgrade(chart, "run1", merged(longer, {**other, **elsewhere}))
-    with pytest.raises(helm.HelmError, match="The job needs 6 GPUs"):
-        config.upgrade(chart, "run1", merged(longer, {"job": {"parallel": {"replicas": 3}}}))
+        helm("upgrade", "run1", CHART, values=merged(longer, {**other, **elsewhere}))
+    with pytest.raises(CommandFailed, match="The job needs 6 GPUs"):
+        helm(
+            "upgrade", "run1", CHART, values=merged(longer, {"job": {"parallel": {"replicas": 3}}})
+        )
 
     good = image(cluster)
     broken = merged(longer, {"image": {"tag": "broken"}})
-    with pytest.raises(helm.HelmError):
-        config.upgrade(chart, "run1", broken, wait="watcher", timeout=5)
+    with pytest.raises(CommandFailed):
+        helm("upgrade", "run1", CHART, "--wait", "--timeout=5s", values=broken)
     assert image(cluster).endswith(":broken")
-    config.rollback("run1", wait="watcher", timeout=WAIT_SECONDS)
+    helm("rollback", "run1", *WAIT)
     assert image(cluster) == good
-    statuses = [each["status"] for each in config.history("run1")]
-    assert statuses[-1] == "deployed"
+    assert "STATUS: deployed" in helm("status", "run1")
 
-    config.uninstall("run1", wait="watcher", timeout=WAIT_SECONDS)
+    helm("uninstall", "run1", *WAIT)
     # Kubernetes removes what others made by and by.
     gone = "wait", "--for=delete", "pods,replicasets", "--all", f"--timeout={WAIT_SECONDS}s"
     cluster.kubectl("-n", NAMESPACE, *gone)
-    # From Kubernetes 1.27 on these go too.
-    claims = {f"persistentvolumeclaim/data-run1-etcd-{number}" for number in range(3)}
-    assert there(cluster) == {"persistentvolumeclaim/run1-run"} | claims
+    claims = [f"pvc/data-run1-etcd-{number}" for number in range(3)]
+    cluster.kubectl("-n", NAMESPACE, "wait", "--for=delete", *claims, f"--timeout={WAIT_SECONDS}s")
+    assert there(cluster) == {"persistentvolumeclaim/run1-run"}
 
 
 def test_a_release_of_the_chart_before_is_upgraded(
-    cluster: Cluster, config: helm.Config, values: Values, tmp_path: Path
+    cluster: Cluster, helm, values: Values, tmp_path: Path
 ) -> None:
     packed = tmp_path / "everstep.tgz"
     pack = ["git", "archive", f"--output={packed}", "34fa3e2:helm"]
@@ -138,9 +135,9 @@ def test_a_release_of_the_chart_before_is_upgraded(
 
     # The released chart knows this value only by its first name, which must keep working.
     values["agent"]["apart"] = values["agent"].pop("antiAffinity")
-    config.install(str(packed), "old", values)
+    helm("install", "old", packed, values=values)
     before = address("old-etcd")
-    config.upgrade(str(CHART), "old", values)
+    helm("upgrade", "old", CHART, values=values)
     assert address("old-etcd") == before != "None", "agents that run still use it"
     assert address("old-etcd-ready") == "None"
-    config.uninstall("old")
+    helm("uninstall", "old")
