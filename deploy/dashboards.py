@@ -1,4 +1,4 @@
-"""Write the Grafana dashboards for all jobs, for one job, and for failures.
+"""Write the Grafana dashboards for all jobs, for one job, for failures and for snapshots.
 
     python -m deploy.dashboards deploy/grafana
 
@@ -92,8 +92,13 @@ def _number(title: str, text: str, query: str, unit: str = "short") -> Panel:
 
 GOODPUT = (
     "The time that the steps of the last hour would have taken at full speed, as a fraction of "
-    "that "
-    "hour. Missing GPUs, stragglers, recoveries, saves and validation all lower it."
+    "that hour, or of a younger job's life. Missing GPUs, stragglers, recoveries, saves and "
+    "validation all lower it."
+)
+# Older versions of everstep do not export the gauge.
+GOODPUT_QUERY = (
+    "max by (job) (everstep_goodput_last_hour_ratio{JOB}) "
+    "or max by (job) (everstep:goodput:ratio_rate1h{JOB})"
 )
 FLEET = Board(
     "everstep-fleet",
@@ -110,7 +115,7 @@ FLEET = Board(
             Panel(
                 "Goodput, last hour",
                 GOODPUT,
-                {"{{job}}": "everstep:goodput:ratio_rate1h{JOB}"},
+                {"{{job}}": GOODPUT_QUERY},
                 "percentunit",
             ),
             Panel(
@@ -192,9 +197,7 @@ ONE_JOB = Board(
     {
         "": (
             _number("Step", "The last committed step.", "max by (job) (everstep_step{JOB})"),
-            _number(
-                "Goodput, last hour", GOODPUT, "everstep:goodput:ratio_rate1h{JOB}", "percentunit"
-            ),
+            _number("Goodput, last hour", GOODPUT, GOODPUT_QUERY, "percentunit"),
             _number(
                 "Planned throughput",
                 "A value below 100% means that GPUs are missing.",
@@ -208,7 +211,8 @@ ONE_JOB = Board(
             ),
             _number(
                 "Checkpoint age",
-                "If all processes are killed, the job repeats this much work.",
+                "If all processes are killed, the job repeats this much work. Until the first "
+                "save, the age counts from the job's start.",
                 'max by (job) (everstep_checkpoint_age_seconds{JOB, tier="shared"})',
                 "s",
             ),
@@ -386,17 +390,22 @@ FAILURES = Board(
             ),
             Panel(
                 "Time to recover, by kind of failure",
-                "The 90th percentile of the recoveries in the last hour.",
+                "The recoveries of the last hour. The mean is exact, while the percentile is "
+                "estimated from buckets.",
                 {
-                    "{{kind}}": "histogram_quantile(0.9, sum by (kind, le) "
-                    "(increase(everstep_recovery_seconds_bucket{JOB}[1h])))"
+                    "{{kind}}: mean": f"{_last_hour('everstep:recovery_seconds_sum', 'kind')} / "
+                    f"({_last_hour('everstep:recovery_seconds_count', 'kind')} > 0)",
+                    "{{kind}}: 90th percentile": "histogram_quantile(0.9, "
+                    f"{_last_hour('everstep:recovery_seconds_bucket', 'kind, le')}) > 0",
                 },
                 "s",
             ),
             Panel(
                 "Recovery time by phase",
                 "Seconds without training in the last hour. If detect is long, check the timeouts "
-                "under health. If rebuild or reshard is long, check the network.",
+                "under health. On Megatron's loop, rebuild runs your script until it has built "
+                "the model, and reshard loads the state. On everstep's loop, both depend on the "
+                "network.",
                 {"{{phase}}": _last_hour("everstep:recovery_phase_seconds_sum", "phase")},
                 "s",
                 Look.STACKED,
@@ -442,7 +451,50 @@ FAILURES = Board(
     },
 )
 
-BOARDS = (FLEET, ONE_JOB, FAILURES)
+SNAPSHOTS = Board(
+    "everstep-snapshots",
+    "everstep: snapshots",
+    "What the next failure would cost each job on Megatron's loop, and what its snapshots cost.",
+    {
+        "": (
+            Panel(
+                "Level of protection",
+                "From 1 (restarts) to 4 (reduced TP). everstep status says why it is not higher.",
+                {"{{job}}: {{level}}": "max by (job, level) (everstep_protection_level{JOB})"},
+            ),
+            Panel(
+                "Snapshot age",
+                "A failure repeats at most this much training. A few step times are normal.",
+                {"{{job}}": "max by (job) (everstep_snapshot_age_seconds{JOB})"},
+                "s",
+            ),
+            Panel(
+                "Snapshot copies",
+                "The nodes that hold each snapshot. At 1, a lost node sends the job back to its "
+                "last checkpoint. At 0, any failure does.",
+                {"{{job}}": "max by (job) (everstep_snapshot_copies{JOB})"},
+            ),
+            Panel(
+                "Snapshot cost",
+                "What snapshots add to the step time. megatron.max_snapshot_overhead limits it.",
+                {"{{job}}": "max by (job) (everstep_snapshot_overhead_ratio{JOB})"},
+                "percentunit",
+            ),
+            Panel(
+                "Steps between snapshots",
+                "Above 1, a failure repeats more steps, and everstep status names the cause.",
+                {"{{job}}": "max by (job) (everstep_snapshot_interval_steps{JOB})"},
+            ),
+            Panel(
+                "Snapshots in host memory",
+                "Each rank keeps 3 snapshots, or 2 if host memory is short.",
+                {"{{job}}": "max by (job) (everstep_snapshot_buffers{JOB})"},
+            ),
+        )
+    },
+)
+
+BOARDS = (FLEET, ONE_JOB, FAILURES, SNAPSHOTS)
 PLANS = "sum by (action) (increase(everstep:plans_total{JOB}[$__rate_interval])) > 0"
 """The query of the annotations on the dashboard of one job."""
 

@@ -35,6 +35,7 @@ COUNTERS = {
     "loss_spikes_total": "",
     "plans_total": "action",
     "recovery_phase_seconds_sum": "phase",
+    "recovery_seconds_bucket": "kind, le",
     "recovery_seconds_count": "kind",
     "recovery_seconds_sum": "kind",
     "replicas_unequal_total": "",
@@ -67,6 +68,10 @@ class Thresholds:
     """Maximum age of the newest checkpoint on shared storage."""
     snapshot_interval: float = 1.5
     """Maximum number of steps between two snapshots, on Megatron's loop."""
+    snapshot_age: float = 900.0
+    """Maximum age of the newest snapshot."""
+    snapshot_overhead: float = 0.05
+    """Maximum fraction that snapshots add to the step time."""
     spike_steps: int = 50
     """Maximum number of steps that a loss spike lasts, on Megatron's loop."""
     store: float = 1.0
@@ -98,9 +103,15 @@ def recording_rules(selector: str) -> Iterator[tuple[str, str]]:
             f"max by ({by}) (last_over_time(everstep_{name}{{{selector}}}[5m]))",
         )
     useful = 'everstep:state_seconds_total{state="productive"}'
-    for window in ("5m", "1h", "1d"):
-        # All states together grow by one second per second, so this rate is a fraction of time.
-        yield f"everstep:goodput:ratio_rate{window}", f"sum by ({JOB}) (rate({useful}[{window}]))"
+    # The counters grow only with commits, so the time of a stall is not in them yet.
+    stall = f"time() - max by ({JOB}) (everstep_last_commit_timestamp_seconds{{{selector}}}) > 60"
+    for window, length in (("5m", 300), ("1h", 3600), ("1d", 86400)):
+        counted = f"sum by ({JOB}) (increase(everstep:state_seconds_total[{window}]))"
+        yield (
+            f"everstep:goodput:ratio_rate{window}",
+            f"sum by ({JOB}) (increase({useful}[{window}]))\n"
+            f"  / (clamp_max({counted} + ({stall})\n    or {counted}, {length}) > 0)",
+        )
     recoveries = [
         f'everstep:recovery_seconds_{part}{{kind!="return"}}' for part in ("sum", "count")
     ]
@@ -117,6 +128,9 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         """Return a query for a job's maximum. With `window`, recently ended series are included."""
         series = f"{name}{{{', '.join(filter(None, (selector, *matchers)))}}}"
         return f"max by ({JOB}) ({f'last_over_time({series}[{window}])' if window else series})"
+
+    def highest(name: str) -> str:
+        return f"max by ({JOB}) (max_over_time({name}{{{selector}}}[1d]))"
 
     def counted(name: str, window: str) -> str:
         return f"sum by ({JOB}) (increase({name}[{window}]))"
@@ -254,6 +268,42 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.job }} cannot save checkpoints",
         "The last {{ $value }} saves failed, so the newest steps exist only in memory.",
     )
+    level = of_job("everstep_protection_level", window="1m")
+    yield Alert(
+        "EverstepProtectionLowered",
+        f"{level}\n  < {highest('everstep_protection_level')}\n  unless {over}",
+        "5m",
+        "warning",
+        "The level of protection of {{ $labels.job }} has dropped",
+        "The next failure will cost more. Run `everstep status` to see the reason and the remedy.",
+    )
+    yield Alert(
+        "EverstepOneSnapshotCopy",
+        f"{of_job('everstep_snapshot_copies', window='1m')} == 1\n"
+        f"  and {highest('everstep_snapshot_copies')} > 1\n  unless {over}",
+        "5m",
+        "warning",
+        "The snapshots of {{ $labels.job }} have no backup",
+        "If a node is lost now, the job returns to its last checkpoint.",
+    )
+    yield Alert(
+        "EverstepSnapshotOld",
+        f"{of_job('everstep_snapshot_age_seconds')} > {limits.snapshot_age:g}\n"
+        f"  and {phase('running')}",
+        "5m",
+        "warning",
+        "The newest snapshot of {{ $labels.job }} is old",
+        "After a failure, the job repeats up to {{ $value | humanizeDuration }}.",
+    )
+    yield Alert(
+        "EverstepSnapshotsCostly",
+        f"{of_job('everstep_snapshot_overhead_ratio')} > {limits.snapshot_overhead:g}\n"
+        f"  unless {over}",
+        "15m",
+        "warning",
+        "Snapshots slow down {{ $labels.job }}",
+        "They add {{ $value | humanizePercentage }} to the step time.",
+    )
     yield Alert(
         "EverstepSnapshotsRare",
         f"{interval} > {limits.snapshot_interval:g}\n"
@@ -314,17 +364,28 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "{{ $labels.device }} is slow",
         "The GPU takes {{ $value }} times as long as its peers.",
     )
-    # The `line` label of a failure is complete only once the job has recovered.
-    for what, lasts, severity in (("hang", "0m", "warning"), ("failure", "1m", "info")):
-        last = f"everstep_last_{what}_timestamp_seconds{{{selector}}}"
-        yield Alert(
-            f"Everstep{what.title()}",
-            f"time() - max by ({JOB}, line) ({last}) < 600",
-            lasts,
-            severity,
-            "{{ $labels.job }} had a " + what,
-            "{{ $labels.line }}",
-        )
+    hang, recent, last = (
+        f"everstep_{name}_timestamp_seconds{{{selector}}}"
+        for name in ("last_hang", "recent_failure", "last_failure")
+    )
+    yield Alert(
+        "EverstepHang",
+        f"time() - max by ({JOB}, line) ({hang}) < 600",
+        "0m",
+        "warning",
+        "{{ $labels.job }} had a hang",
+        "{{ $labels.line }}",
+    )
+    yield Alert(
+        "EverstepFailure",
+        # Older versions of everstep export only the last failure.
+        f"time() - max by ({JOB}, line) ({recent} or {last}) < 600",
+        # The `line` label is complete only once the job has recovered.
+        "1m",
+        "info",
+        "{{ $labels.job }} had a failure",
+        "{{ $labels.line }}",
+    )
 
 
 def rule_file(selector: str, limits: Thresholds, runbook: str) -> dict[str, Any]:

@@ -23,6 +23,9 @@ inhibit_rules:
     target_matchers:
       - alertname=~"EverstepNotStepping|EverstepGoodputLow|EverstepCheckpointOld|EverstepRecoverySlow"
     equal: [cluster, namespace, job]
+  - source_matchers: [alertname=~"EverstepNotStepping|EverstepFilesNotWritten"]
+    target_matchers: [alertname="EverstepSnapshotOld"]
+    equal: [cluster, namespace, job]
 
 receivers:
   - name: now

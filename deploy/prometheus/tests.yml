@@ -105,7 +105,18 @@ tests:
       - {series: 'everstep_state_seconds_total{job="nearly", state="redo"}', values: '0+30x90 2700x30'}
       # This job started recently.
       - {series: 'everstep_state_seconds_total{job="new", state="productive"}', values: '_x100 0+60x20'}
+      # This job trained for ten minutes, and has been stalled for as long.
+      - {series: 'everstep_state_seconds_total{job="stalled", state="productive"}', values: '_x100 0+60x10 600x10'}
+      - {series: 'everstep_last_commit_timestamp_seconds{job="stalled"}', values: '_x100 6000+60x10 6600x10'}
+      # everstep only restarts this job, and does not see its steps.
+      - {series: 'everstep_state_seconds_total{job="unseen", state="productive"}', values: '0x120'}
     promql_expr_test:
+      - expr: round(100 * everstep:goodput:ratio_rate1h{job!="nearly"})
+        eval_time: 2h
+        exp_samples:
+          - {labels: '{job="fires"}', value: 80}
+          - {labels: '{job="new"}', value: 100}
+          - {labels: '{job="stalled"}', value: 50}
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepGoodputLow"})
         eval_time: 2h
         exp_samples: [{labels: '{alertname="EverstepGoodputLow", job="fires"}', value: 1}]
@@ -174,6 +185,52 @@ tests:
       - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepSavesFail"})
         eval_time: 10m
         exp_samples: [{labels: '{alertname="EverstepSavesFail", job="fires"}', value: 1}]
+
+  - name: EverstepProtectionLowered
+    interval: 1m
+    input_series:
+      - {series: 'everstep_protection_level{job="fires", level="reduced_tp"}', values: '4x5 stale'}
+      - {series: 'everstep_protection_level{job="fires", level="restarts"}', values: '_x6 1x30'}
+      - {series: 'everstep_protection_level{job="nearly", level="snapshots"}', values: '2x35'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepProtectionLowered"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="EverstepProtectionLowered", job="fires"}', value: 1}]
+
+  - name: EverstepOneSnapshotCopy
+    interval: 1m
+    input_series:
+      - {series: 'everstep_snapshot_copies{job="fires"}', values: '2x5 1x30'}
+      - {series: 'everstep_snapshot_copies{job="nearly"}', values: '2x26 1x8'}
+      - {series: 'everstep_snapshot_copies{job="single"}', values: '1x35'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepOneSnapshotCopy"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="EverstepOneSnapshotCopy", job="fires"}', value: 1}]
+
+  - name: EverstepSnapshotOld
+    interval: 1m
+    input_series:
+      - {series: 'everstep_snapshot_age_seconds{job="fires"}', values: '0+60x35'}
+      - {series: 'everstep_phase{job="fires", phase="running"}', values: '1x35'}
+      - {series: 'everstep_snapshot_age_seconds{job="nearly"}', values: '890x35'}
+      - {series: 'everstep_phase{job="nearly", phase="running"}', values: '1x35'}
+      - {series: 'everstep_snapshot_age_seconds{job="resumes"}', values: '9000+60x35'}
+      - {series: 'everstep_phase{job="resumes", phase="running"}', values: '0x35'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepSnapshotOld"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="EverstepSnapshotOld", job="fires"}', value: 1}]
+
+  - name: EverstepSnapshotsCostly
+    interval: 1m
+    input_series:
+      - {series: 'everstep_snapshot_overhead_ratio{job="fires"}', values: '0.08x35'}
+      - {series: 'everstep_snapshot_overhead_ratio{job="nearly"}', values: '0.08x10 0.04x25'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepSnapshotsCostly"})
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="EverstepSnapshotsCostly", job="fires"}', value: 1}]
 
   - name: EverstepSnapshotsRare
     interval: 1m
@@ -274,8 +331,14 @@ tests:
     interval: 1m
     input_series:
       - {series: 'everstep_last_failure_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_recent_failure_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_recent_failure_timestamp_seconds{job="fires", line="node0/1"}', values: '480x20'}
+      - {series: 'everstep_last_failure_timestamp_seconds{job="older", line="node1/2"}', values: '500x20'}
       - {series: 'everstep_last_failure_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
     promql_expr_test:
       - expr: sum by (job, line) (ALERTS{alertstate="firing", alertname="EverstepFailure"})
         eval_time: 12m
-        exp_samples: [{labels: '{job="fires", line="node1/2"}', value: 1}]
+        exp_samples:
+          - {labels: '{job="fires", line="node0/1"}', value: 1}
+          - {labels: '{job="fires", line="node1/2"}', value: 1}
+          - {labels: '{job="older", line="node1/2"}', value: 1}

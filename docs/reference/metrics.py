@@ -21,6 +21,7 @@ from everstep.elastic.protocol.journal.failures import (
     HangEntry,
     StragglerEntry,
 )
+from everstep.elastic.protocol.journal.job import StartEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.memory import MemoryStore
@@ -38,10 +39,13 @@ Only the leading controller serves the job's metrics, and a standby controller s
 controller serves a few hundred series, whatever the size of the job.
 
 `everstep_state_seconds_total` includes a step once the next step is committed. The recorded series
-`everstep:goodput:ratio_rate5m`, `1h` and `1d` are the rate of its state `productive`. A counter
-cannot decrease, so after a rollback `productive` stays constant until the job has caught up.
+`everstep:goodput:ratio_rate5m`, `1h` and `1d` are the share of its state `productive` in that
+window, or in the job's life if that is shorter. A counter cannot decrease, so after a rollback
+`productive` stays constant until the job has caught up. The dashboards therefore show
+`everstep_goodput_last_hour_ratio`, which falls at once.
 """
 RUN: tuple[JournalEntry | StepLine, ...] = (
+    StartEntry(at=0.5, obstacles={}),
     PlanEntry(
         at=1.0, generation=1, action="CONTINUE", reason="start", resume_step=0, applies_vote=False,
         redone=False, kept_samples=0, redone_samples=0, lost_steps=0, degrees=[[4]], batch_split=[],

@@ -34,10 +34,10 @@ from everstep.elastic.metrics.series import (
     gauges,
     one_of,
 )
+from everstep.elastic.planning.protection import Level
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointGivenUpEntry,
-    CheckpointLocationFailsEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
@@ -63,7 +63,11 @@ from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, Stat
 from everstep.health.events import RANK, FaultKind, Severity
 
 STEP_BOUNDS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 100, 250, 1000)
-RECOVERY_BOUNDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
+PHASE_BOUNDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
+RECOVERY_BOUNDS = tuple(sorted((*PHASE_BOUNDS, 7.5, 15, 20, 45, 90, 135, 200, 450, 900)))
+"""A percentile is only as exact as its bucket is narrow, so from 5 s on each bound is at most 1.5
+times the previous one."""
+NAMED_FAILURES = 8
 RETURN = "return"
 """The `kind` label of a recovery without a failure, such as when a GPU returns."""
 SHARED = str(Tier.SHARED)
@@ -86,12 +90,12 @@ class JobMetrics:
         self._counted: Counter[str] = Counter()
         self._lost: dict[tuple[int, str], int] = {}
         self._rolls_back = False
-        self._unsaved: set[str] = set()
+        self._unsaved = {SHARED}
         self._highest = -1
         self._stall_seconds = 0.0
         self._steps = Durations(STEP_BOUNDS)
         self._recoveries = {kind: Durations(RECOVERY_BOUNDS) for kind in (*FaultKind, RETURN)}
-        self._phases = {state: Durations(RECOVERY_BOUNDS) for state in RECOVERING}
+        self._phases = {state: Durations(PHASE_BOUNDS) for state in RECOVERING}
         self._recovered = 0
         self._minutes_waiting = 0
         self._degrees: set[int] = set()
@@ -126,10 +130,12 @@ class JobMetrics:
                     value={"version": self._version, "name": self._stats.job},
                 ),
                 *self._progress(now),
-                *self._time(),
+                *self._checkpoints(now),
+                *self._time(now),
                 *self._trouble(),
                 *self._spikes(),
                 *self._devices(),
+                *self._protection(),
                 *self._snapshots(now),
                 *self._guests(),
                 *self._in_place(),
@@ -177,8 +183,6 @@ class JobMetrics:
                 self._rolls_back = True
             case CheckpointGivenUpEntry():
                 self._unsaved.add(entry.tier)
-            case CheckpointLocationFailsEntry():
-                self._unsaved.add(SHARED)
             case CheckpointEntry():
                 self._stall_seconds += entry.stall_seconds or 0.0
             case FilesWrittenLateEntry():
@@ -229,13 +233,15 @@ class JobMetrics:
             text = "Gradient norm of the latest step, before clipping."
             yield gauge("gradient_norm", text, _number(line["grad_norm"]))
             yield from _speed(line)
-        # If every save of a tier has failed so far, its age counts from the job's start.
-        saved = dict.fromkeys(self._unsaved, self._stats.started_at)
+
+    def _checkpoints(self, now: float) -> Iterator[Metric]:
+        sees_saves = self._stats.started_at and self._stats.sees_steps
+        saved = dict.fromkeys(self._unsaved if sees_saves else (), self._stats.started_at)
         saved |= {tier: entry.at for tier, entry in self._stats.saved.items()}
         ages = {tier: max(0.0, now - at) for tier, at in saved.items()}
         text = (
             "Seconds since the latest checkpoint in checkpoint.location (tier shared), or on the "
-            "nodes' own disks (tier local)."
+            "nodes' own disks (tier local). Until the first one, it counts from the job's start."
         )
         yield gauges("checkpoint_age_seconds", text, "tier", ages)
         failed = dict.fromkeys(saved, 0.0)
@@ -243,7 +249,7 @@ class JobMetrics:
         text = "Number of saves in a row that have failed. A successful save resets it to 0."
         yield gauges("checkpoint_failures", text, "tier", failed)
 
-    def _time(self) -> Iterator[Metric]:
+    def _time(self, now: float) -> Iterator[Metric]:
         phase = self._stats.phase
         text = (
             "Phase of the job, or its outcome once it has ended. The value is 1 for the current "
@@ -257,6 +263,12 @@ class JobMetrics:
             ("state",),
             (((state,), seconds) for state, seconds in self._state_seconds.items()),
         )
+        if (recent := self._stats.goodput_of_last_hour(now)) is not None:
+            text = (
+                "Goodput of the last hour, or since the launch if that is shorter, as `everstep "
+                "status` shows it."
+            )
+            yield gauge("goodput_last_hour_ratio", text, recent)
         text = "Seconds for which checkpoint saves blocked training."
         yield counter("checkpoint_stall_seconds", text, self._stall_seconds)
 
@@ -334,7 +346,7 @@ class JobMetrics:
         yield counter("batches_skipped", text, spikes.skipped_count)
 
     def _names(self) -> Iterator[Metric]:
-        """Yield the gauges whose labels name slow GPUs, the last hang and the last failure.
+        """Yield the gauges whose labels name slow GPUs, the last hang and the last failures.
 
         Alerts quote these labels in their texts. Unlike those of other metrics, the label values
         change.
@@ -351,12 +363,29 @@ class JobMetrics:
         hang = {stats.hang.reason: stats.hang.at} if stats.hang else {}
         text = "Unix time of the job's latest hang. The label describes the hang."
         yield gauges("last_hang_timestamp_seconds", text, "line", hang)
-        at = max((entry.at for entry in stats.told if isinstance(entry, FailureEntry)), default=0.0)
+        reports = [entry for entry in stats.told if isinstance(entry, FailureEntry)]
+        at = max((entry.at for entry in reports), default=0.0)
         failures = summarize_failures(tuple(stats.told), sees_steps=stats.sees_steps)
         causes = [failure for failure in failures if not failure["after"]]
         last = {failure["line"]: at for failure in causes[-1:]}
         text = "Unix time of the job's latest failure. The label describes the failure."
         yield gauges("last_failure_timestamp_seconds", text, "line", last)
+        # Failure ids may be reused after a restart, and then stand for the latest failure.
+        times = {entry.id: entry.at for entry in reports}
+        latest = {failure["id"]: failure for failure in failures}
+        named = [failure for failure in causes if failure is latest[failure["id"]]]
+        recent = {failure["line"]: times[failure["id"]] for failure in named[-NAMED_FAILURES:]}
+        text = "Unix time of each of the job's last eight failures, which the label describes."
+        yield gauges("recent_failure_timestamp_seconds", text, "line", recent)
+
+    def _protection(self) -> Iterator[Metric]:
+        if protection := self._stats.protection:
+            text = (
+                "Level of protection on Megatron's loop: 1 for restarts, 2 for snapshots, 3 for "
+                "fewer_replicas and 4 for reduced_tp. The label has its name."
+            )
+            number = list(Level).index(protection.level) + 1
+            yield gauges("protection_level", text, "level", {protection.level: number})
 
     def _snapshots(self, now: float) -> Iterator[Metric]:
         stats = self._stats
@@ -365,7 +394,8 @@ class JobMetrics:
                 "Number of nodes that hold each in-memory snapshot on Megatron's loop. The value "
                 "is 0 if the job takes no snapshots."
             )
-            yield gauge("snapshot_copies", text, 0 if stats.why_no_snapshots else copies)
+            are_taken = stats.sees_steps and not stats.why_no_snapshots
+            yield gauge("snapshot_copies", text, copies if are_taken else 0)
             text = (
                 "Steps between two in-memory snapshots on Megatron's loop. A value above 1 means "
                 "that copying them cannot keep up, or that they are spaced out on purpose."
@@ -377,7 +407,7 @@ class JobMetrics:
             )
             is_spaced = stats.snapshot_interval > 1 and stats.snapshot_interval_cause == "overhead"
             yield gauge("snapshot_overhead_limited", text, int(is_spaced))
-            if stats.line is not None and not stats.why_no_snapshots:
+            if stats.line is not None and are_taken:
                 text = (
                     "Seconds since the step of the newest committed snapshot ended, or of a newer "
                     "checkpoint. Losing a node repeats at most this much training."

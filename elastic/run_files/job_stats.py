@@ -71,7 +71,7 @@ from everstep.elastic.protocol.journal.training import (
 from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.spike_history import SpikeHistory
-from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown
+from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry | HangEntry
 """The journal entries that describe failures and their recoveries."""
@@ -354,6 +354,10 @@ class JobStats:
         else:
             for line in batch:
                 self._add_steps((line,))
+
+    def goodput_of_last_hour(self, now: float) -> float | None:
+        """Return the goodput of the hour before `now`, or None if the job has ended."""
+        return None if self.condition in ENDED else goodput(self.seconds_of_last_hour(now))
 
     def seconds_of_last_hour(self, now: float) -> dict[State, float]:
         """Return the time breakdown of the hour before `now`, or since the launch if shorter."""

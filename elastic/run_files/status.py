@@ -173,9 +173,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
             summarize_failures(tuple(stats.told), sees_steps=stats.sees_steps)[-SHOWN_FAILURES:]
         ),
         goodput=goodput(seconds),
-        goodput_last_hour=(
-            None if condition in ENDED else goodput(stats.seconds_of_last_hour(now))
-        ),
+        goodput_last_hour=stats.goodput_of_last_hour(now),
         checkpoint=saved.step if saved is not None else None,
         checkpoint_age_seconds=now - saved.at if saved is not None else None,
         time_breakdown={state: round(total, 3) for state, total in seconds.items()},

@@ -16,6 +16,8 @@ groups:
     expr: max by (cluster, namespace, job, action) (last_over_time(everstep_plans_total{}[5m]))
   - record: everstep:recovery_phase_seconds_sum
     expr: max by (cluster, namespace, job, phase) (last_over_time(everstep_recovery_phase_seconds_sum{}[5m]))
+  - record: everstep:recovery_seconds_bucket
+    expr: max by (cluster, namespace, job, kind, le) (last_over_time(everstep_recovery_seconds_bucket{}[5m]))
   - record: everstep:recovery_seconds_count
     expr: max by (cluster, namespace, job, kind) (last_over_time(everstep_recovery_seconds_count{}[5m]))
   - record: everstep:recovery_seconds_sum
@@ -35,11 +37,21 @@ groups:
   - record: everstep:updates_skipped_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_updates_skipped_total{}[5m]))
   - record: everstep:goodput:ratio_rate5m
-    expr: sum by (cluster, namespace, job) (rate(everstep:state_seconds_total{state="productive"}[5m]))
+    expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
+      }[5m]))\n  / (clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[5m]))\
+      \ + (time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > 60)\n\
+      \    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[5m])), 300) > 0)"
   - record: everstep:goodput:ratio_rate1h
-    expr: sum by (cluster, namespace, job) (rate(everstep:state_seconds_total{state="productive"}[1h]))
+    expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
+      }[1h]))\n  / (clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1h]))\
+      \ + (time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > 60)\n\
+      \    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1h])), 3600) > 0)"
   - record: everstep:goodput:ratio_rate1d
-    expr: sum by (cluster, namespace, job) (rate(everstep:state_seconds_total{state="productive"}[1d]))
+    expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
+      }[1d]))\n  / (clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1d]))\
+      \ + (time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > 60)\n\
+      \    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1d])), 86400) >\
+      \ 0)"
   - record: everstep:mttr_seconds:1d
     expr: sum by (cluster, namespace, job) (increase(everstep:recovery_seconds_sum{kind!="return"}[1d]))
       / (sum by (cluster, namespace, job) (increase(everstep:recovery_seconds_count{kind!="return"}[1d]))
@@ -200,6 +212,54 @@ groups:
       summary: '{{ $labels.job }} cannot save checkpoints'
       description: The last {{ $value }} saves failed, so the newest steps exist only in memory.
       runbook_url: docs/runbook.md#everstepsavesfail
+  - alert: EverstepProtectionLowered
+    expr: "max by (cluster, namespace, job) (last_over_time(everstep_protection_level{}[1m]))\n  < max\
+      \ by (cluster, namespace, job) (max_over_time(everstep_protection_level{}[1d]))\n  unless (max by\
+      \ (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The level of protection of {{ $labels.job }} has dropped
+      description: The next failure will cost more. Run `everstep status` to see the reason and the remedy.
+      runbook_url: docs/runbook.md#everstepprotectionlowered
+  - alert: EverstepOneSnapshotCopy
+    expr: "max by (cluster, namespace, job) (last_over_time(everstep_snapshot_copies{}[1m])) == 1\n  and\
+      \ max by (cluster, namespace, job) (max_over_time(everstep_snapshot_copies{}[1d])) > 1\n  unless\
+      \ (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The snapshots of {{ $labels.job }} have no backup
+      description: If a node is lost now, the job returns to its last checkpoint.
+      runbook_url: docs/runbook.md#eversteponesnapshotcopy
+  - alert: EverstepSnapshotOld
+    expr: "max by (cluster, namespace, job) (everstep_snapshot_age_seconds{}) > 900\n  and max by (cluster,\
+      \ namespace, job) (everstep_phase{phase=~\"running\"}) == 1"
+    for: 5m
+    labels:
+      severity: warning
+    annotations:
+      summary: The newest snapshot of {{ $labels.job }} is old
+      description: After a failure, the job repeats up to {{ $value | humanizeDuration }}.
+      runbook_url: docs/runbook.md#everstepsnapshotold
+  - alert: EverstepSnapshotsCostly
+    expr: "max by (cluster, namespace, job) (everstep_snapshot_overhead_ratio{}) > 0.05\n  unless (max\
+      \ by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 15m
+    labels:
+      severity: warning
+    annotations:
+      summary: Snapshots slow down {{ $labels.job }}
+      description: They add {{ $value | humanizePercentage }} to the step time.
+      runbook_url: docs/runbook.md#everstepsnapshotscostly
   - alert: EverstepSnapshotsRare
     expr: "max by (cluster, namespace, job) (everstep_snapshot_interval_steps{}) > 1.5\n  and max by (cluster,\
       \ namespace, job) (everstep_snapshot_copies{}) > 1\n  unless max by (cluster, namespace, job) (everstep_snapshot_overhead_limited{})\
@@ -280,8 +340,8 @@ groups:
       description: '{{ $labels.line }}'
       runbook_url: docs/runbook.md#everstephang
   - alert: EverstepFailure
-    expr: time() - max by (cluster, namespace, job, line) (everstep_last_failure_timestamp_seconds{})
-      < 600
+    expr: time() - max by (cluster, namespace, job, line) (everstep_recent_failure_timestamp_seconds{}
+      or everstep_last_failure_timestamp_seconds{}) < 600
     for: 1m
     labels:
       severity: info

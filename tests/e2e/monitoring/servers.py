@@ -20,6 +20,9 @@ from urllib.request import urlopen
 
 import yaml
 
+from tests.e2e.monitoring.conftest import program
+
+RULES = Path(__file__).parents[3] / "deploy" / "prometheus" / "rules.yml"
 HERE = "127.0.0.1"
 READY_SECONDS = 60.0
 
@@ -110,6 +113,13 @@ class Prometheus:
     """A Prometheus that runs on `port`."""
 
     port: int
+    targets_file: Path
+
+    def scrape(self, targets: Sequence[str]) -> None:
+        """Replace the targets, each of which is HOST:PORT."""
+        draft = self.targets_file.with_suffix(".draft")
+        draft.write_text(json.dumps([{"targets": list(targets)}]))
+        draft.replace(self.targets_file)
 
     def query(self, expression: str, at: float) -> list[dict[str, Any]]:
         """The series of an expression, as they were at a time."""
@@ -125,39 +135,49 @@ class Prometheus:
 
 
 @contextlib.contextmanager
+def scraping(
+    folder: Path, targets: Sequence[str], rules: Path = RULES, alertmanager: int | None = None
+) -> Iterator[Prometheus]:
+    """Prometheus reads the `targets` of one job every second. They need not exist yet."""
+    prometheus = Prometheus(free_ports(1)[0], folder / "targets.json")
+    prometheus.scrape(targets)
+    files = {"files": [str(prometheus.targets_file)], "refresh_interval": "1s"}
+    managers = [f"{HERE}:{alertmanager}"] if alertmanager else []
+    config = {
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [str(rules)],
+        "alerting": {"alertmanagers": [{"static_configs": [{"targets": managers}]}]},
+        "scrape_configs": [{"job_name": "observed", "file_sd_configs": [files]}],
+    }
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
+    command = [
+        program("prometheus"),
+        f"--config.file={folder / 'prometheus.yml'}",
+        f"--storage.tsdb.path={folder / 'series'}",
+        f"--web.listen-address={HERE}:{prometheus.port}",
+        "--enable-feature=exemplar-storage",
+    ]
+    with running(command, folder / "prometheus.log", f"http://{HERE}:{prometheus.port}/-/ready"):
+        yield prometheus
+
+
+@contextlib.contextmanager
 def monitoring(
-    folder: Path, programs: tuple[str, str], targets: Sequence[int], rules: Path
+    folder: Path, targets: Sequence[int], rules: Path
 ) -> Iterator[tuple[Prometheus, Received]]:
     """Prometheus reads `targets` every second, and Alertmanager tells a receiver of its alerts."""
-    prometheus, alertmanager = programs
-    own, alerts, webhook = free_ports(3)
+    alerts, webhook = free_ports(2)
     url = f"http://{HERE}:{webhook}/"
     route = {"receiver": "test", "group_by": ["job"], "group_wait": "0s", "group_interval": "1s"}
     receivers = [{"name": "test", "webhook_configs": [{"url": url, "send_resolved": True}]}]
     (folder / "alertmanager.yml").write_text(
         yaml.safe_dump({"route": route, "receivers": receivers})
     )
-    scrape = {
-        "job_name": "observed",
-        "static_configs": [{"targets": [f"{HERE}:{port}" for port in targets]}],
-    }
-    (folder / "prometheus.yml").write_text(
-        yaml.safe_dump(
-            {
-                "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-                "rule_files": [str(rules)],
-                "alerting": {
-                    "alertmanagers": [{"static_configs": [{"targets": [f"{HERE}:{alerts}"]}]}]
-                },
-                "scrape_configs": [scrape],
-            }
-        )
-    )
     with (
         receiver(webhook) as received,
         running(
             [
-                alertmanager,
+                program("prometheus-alertmanager"),
                 f"--config.file={folder / 'alertmanager.yml'}",
                 f"--storage.path={folder / 'alerts'}",
                 f"--web.listen-address={HERE}:{alerts}",
@@ -166,16 +186,6 @@ def monitoring(
             folder / "alertmanager.log",
             f"http://{HERE}:{alerts}/-/ready",
         ),
-        running(
-            [
-                prometheus,
-                f"--config.file={folder / 'prometheus.yml'}",
-                f"--storage.tsdb.path={folder / 'series'}",
-                f"--web.listen-address={HERE}:{own}",
-                "--enable-feature=exemplar-storage",
-            ],
-            folder / "prometheus.log",
-            f"http://{HERE}:{own}/-/ready",
-        ),
+        scraping(folder, [f"{HERE}:{port}" for port in targets], rules, alerts) as prometheus,
     ):
-        yield Prometheus(own), received
+        yield prometheus, received

@@ -24,7 +24,7 @@ from everstep.elastic.run_files.lines import read_lines, read_summary
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.jobs.launcher import EVERSTEP, FOUR_WORKERS, Launch, launch, pause
 from tests.e2e.jobs.paced import PACED
-from tests.e2e.monitoring.conftest import program
+from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import HERE, free_ports, monitoring
 
 FAULTS = [
@@ -69,7 +69,6 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 @pytest.mark.chaos
 def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str) -> None:
-    programs = program("prometheus"), program("prometheus-alertmanager")
     run_dir, config = tmp_path / "run", tmp_path / "job.yaml"
     peak = {"model": {**FOUR_WORKERS["model"], "peak_flops": 1e11}}
     config.write_text(yaml.safe_dump(FOUR_WORKERS | peak))
@@ -98,9 +97,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         return [command, str(config), *sets, *files, *arguments]
 
     with ExitStack() as held:
-        prometheus, received = held.enter_context(
-            monitoring(tmp_path, programs, [*leaders, *agents], rules)
-        )
+        prometheus, received = held.enter_context(monitoring(tmp_path, [*leaders, *agents], rules))
         controllers: dict[int, Launch] = {
             port: held.enter_context(
                 launch(part("controller", f"metrics.port={port}", "--name", f"c{port}"))
@@ -122,6 +119,7 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         found = status(str(config), *stored)
         assert (found["leader"], found["standbys"]) == (f"c{leader}", [f"c{other}"])
         assert status(str(run_dir))["step"] >= 70
+        check_panels(prometheus, lambda: status(str(run_dir)))
 
         os.kill(controllers[leader].process.pid, signal.SIGKILL)
         journal_file, steps_file = run_dir / "journal.jsonl", run_dir / "steps.jsonl"
@@ -162,8 +160,8 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         for alert in alerts("", Thresholds()):
             prometheus.query(alert.expression, last_commit)
         print(f"{len(asked)} expressions run, {len(empty)} empty: {empty}")
-        # A job on CPUs has no peak memory of GPUs, and only Megatron's loop has guests.
-        absent = ("everstep_peak_memory", "everstep_guest")
+        # A job on CPUs has no peak memory of GPUs, and only Megatron's loop has the others.
+        absent = ("peak_memory", "guest", "snapshot", "protection", "recovered", "in_place", "warm")
         assert [each for each in empty if not any(name in each for name in absent)] == []
         # That one fires if the job lasts another minute.
         alerted = {each for each in received.alerts if each[0] != "EverstepFailure"}

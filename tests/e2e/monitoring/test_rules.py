@@ -113,10 +113,7 @@ def test_queries_name_only_what_is_exported_and_all_of_that_is_used() -> None:
             name for by in re.findall(r"by \(([^)]*)\)", expression) for name in by.split(", ")
         }
         assert grouped <= ADDED.union(*known.values()), f"{grouped} in {expression}"
-    without_panel = {
-        f"everstep_snapshot_{it}" for it in ("age_seconds", "buffers", "overhead_ratio")
-    }
-    assert {_family(name) for name in known} - without_panel == {_family(name) for name in used}
+    assert {_family(name) for name in known} == {_family(name) for name in used}
 
 
 def test_a_query_with_a_misspelt_name_is_found() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -155,7 +156,8 @@ def test_series_are_there_from_the_beginning_and_failures_add_none() -> None:
     many = [failure(107.0 + n / 100, n) for n in range(50)]
     after = series_of(fed([*BEGUN, *many, *LOST])).keys()
     new = sorted(name for name, _ in after - before)
-    assert new == ["everstep_last_failure_timestamp_seconds", "everstep_replicas"]
+    named = [f"everstep_{which}_failure_timestamp_seconds" for which in ("last", "recent")]
+    assert new == [*named, "everstep_replicas"]
     assert before <= after
 
 
@@ -236,3 +238,38 @@ def test_spikes_rollbacks_and_skips_are_counted() -> None:
     assert (value(found, "rollbacks_total"), value(found, "batches_skipped_total")) == (1, 6)
     assert value(found, "loss_spike_steps") == 0
     assert value(found, "steps_lost_total", reason="no_copy") == 0
+
+
+def test_the_goodput_of_a_young_job_is_that_of_its_status() -> None:
+    metrics = fed([*BEGUN, *LOST])
+    shown = value(series_of(metrics), "goodput_last_hour_ratio")
+    assert shown == job_status(metrics._stats, NOW).goodput_last_hour
+    assert shown == pytest.approx(9 / 100, abs=0.02)
+
+
+def test_the_checkpoint_age_counts_from_the_start_unless_saves_cannot_be_seen() -> None:
+    assert value(series_of(fed(BEGUN)), "checkpoint_age_seconds", tier="shared") == 100
+    for entries in [], [entry("start", 100.0, obstacles={"hooks": "it has its own loop"})]:
+        assert not [name for name, _ in series_of(fed(entries)) if "checkpoint_age" in name]
+
+
+def test_a_failure_keeps_its_series_while_seven_more_follow() -> None:
+    failures = [failure(110.0 + n, n, generation=n, at_step=n) for n in range(1, 11)]
+    found = series_of(fed([*BEGUN, *failures]))
+    times = [at for (name, _), at in found.items() if "recent_failure" in name]
+    assert times == [110.0 + n for n in range(3, 11)]
+
+
+def test_the_level_of_protection_drops_when_snapshots_end() -> None:
+    metrics = fed([entry("start", 100.0, obstacles={}), plan(101.0, 1, snapshot_copies=2)])
+    assert value(series_of(metrics), "protection_level", level="reduced_tp") == 4
+    metrics.add(typed(entry("no_snapshots", 102.0, generation=1, reason="memory is short")))
+    assert value(series_of(metrics), "protection_level", level="restarts") == 1
+    assert value(series_of(metrics), "snapshot_copies") == 0
+
+
+def test_recovery_buckets_are_narrow_and_include_the_released_ones() -> None:
+    buckets = (it for name, it in series_of(fed(BEGUN)) if name.endswith("recovery_seconds_bucket"))
+    bounds = sorted({float(dict(labels)["le"]) for labels in buckets})[:-1]
+    assert {0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600} <= set(bounds)
+    assert all(upper <= 1.5 * lower for lower, upper in pairwise(bounds) if lower >= 5)

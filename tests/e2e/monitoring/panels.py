@@ -1,0 +1,97 @@
+"""Compares what the dashboards show of a running job with `everstep status`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from deploy.dashboards import BOARDS, JOB, expressions
+from everstep.elastic.planning.protection import Level
+from tests.e2e.monitoring.observe_queries import filled
+from tests.e2e.monitoring.servers import Prometheus
+
+Status = dict[str, Any]
+Values = dict[str, float | None]
+PANELS = {panel.title: panel for board in BOARDS for row in board.rows.values() for panel in row}
+LAG_SECONDS = 3.0
+"""The controller reads the run's files once a second, and Prometheus scrapes it as often."""
+TOLERANCES = {
+    "Goodput, last hour": 0.02,
+    "Checkpoint age": LAG_SECONDS,
+    "Snapshot age": LAG_SECONDS,
+    "Time since the last committed step": LAG_SECONDS,
+}
+
+
+def check_panels(
+    prometheus: Prometheus, status: Callable[[], Status], seconds: float = 90.0
+) -> Values:
+    """Assert that the panels agree with the status within `seconds`, and return their values.
+
+    `status` returns the output of `everstep status RUN_DIR --json`. The job trains meanwhile, so a
+    panel must lie between an earlier status and a later one.
+    """
+    deadline = time.monotonic() + seconds
+    seen = [_expected(status())]
+    while True:
+        now = _now()
+        shown = {title: _shown(prometheus, title, now) for title in seen[0]}
+        seen.append(_expected(status()))
+        wrong = {
+            title: {"panel": value, "status": seen[-1].get(title)}
+            for title, value in shown.items()
+            if not _agrees(value, [each.get(title) for each in seen], TOLERANCES.get(title, 0.0))
+        }
+        if not wrong:
+            break
+        assert time.monotonic() < deadline, wrong
+    assert _shown(prometheus, "Checkpoint age", now) is not None
+    for expression in expressions():
+        prometheus.query(filled(expression), now)
+    return shown
+
+
+def _now() -> float:
+    return time.time()  # noqa: TID251 (Prometheus uses the wall clock.)
+
+
+def _expected(status: Status) -> Values:
+    """Return each panel's value according to the status, or None if it should be empty."""
+    assert status["ledger"] and status["last_commit_at"], "needs a run directory with steps"
+    silence, protection = _now() - status["last_commit_at"], status["protection"]
+    values = {
+        "Step": status["step"],
+        "Generation": status["generation"],
+        "Goodput, last hour": status["goodput_last_hour"],
+        "Time since the last committed step": silence,
+        "Missing workers": len(status["vacant"]),
+        "Replicas by TP degree": len(status["degrees"]),
+        "Leading controllers": 1,
+        "Level of protection": protection and list(Level).index(protection["level"]) + 1,
+        "Snapshot copies": status["snapshot_copies"],
+        "Snapshot cost": status["snapshot_overhead"],
+        "Snapshots in host memory": status["snapshot_buffers"],
+    }
+    if status["checkpoint"] is not None:
+        values["Checkpoint age"] = status["checkpoint_age_seconds"]
+    if status["snapshot_copies"]:
+        values["Snapshot age"] = silence
+        values["Steps between snapshots"] = status["snapshot_interval"]
+    if status["guests"]:
+        values["Reduced replicas (guests)"] = len(status["guests"])
+    return values
+
+
+def _shown(prometheus: Prometheus, title: str, at: float) -> float | None:
+    """Return the sum of the series of a panel's first query, or None if it has none."""
+    query, *_ = PANELS[title].queries.values()
+    series = prometheus.query(filled(query.replace("JOB", JOB)), at)
+    return sum(float(each["value"][1]) for each in series) if series else None
+
+
+def _agrees(shown: float | None, expected: list[float | None], tolerance: float) -> bool:
+    numbers = [each for each in expected if each is not None]
+    if shown is None or not numbers:
+        return shown == expected[-1]
+    return min(numbers) - tolerance <= shown <= max(numbers) + tolerance
