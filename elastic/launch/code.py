@@ -22,7 +22,7 @@ class Code:
     """The digest of each file that the job imports, by name."""
     archive: str
     """The path at which this process and its descendants can read the archive of the imported
-    files."""
+    files. It is empty in a controller that only records the digests."""
 
     def save(self, run_dir: Path) -> None:
         """Replace the archive in a run's directory; several processes may do so at once.

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
+from dataclasses import dataclass
 from importlib.metadata import version
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from everstep.elastic.agent.agent import Agent
+from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import on_stop_signals
 from everstep.elastic.metrics.scalar_log import ScalarLog
@@ -28,6 +30,30 @@ if TYPE_CHECKING:
     from everstep.elastic.metrics.job_metrics import JobMetrics
 
 CACHE_SECONDS = 600.0
+
+
+@contextmanager
+def waiting_page(config: MetricsConfig, why: str) -> Iterator[None]:
+    """Answer the probes of a controller that is alive, but not ready for the reason `why`."""
+    # The preflight checks report a missing package.
+    if not config.port or find_spec("prometheus_client") is None:
+        yield
+        return
+    from everstep.elastic.metrics.server import MetricsServer
+
+    with closing(MetricsServer(config, config.port, _Waiting(why))):
+        yield
+
+
+@dataclass(frozen=True, slots=True)
+class _Waiting:
+    why: str
+
+    def collect(self) -> tuple[()]:
+        return ()
+
+    def unready(self) -> str:
+        return self.why
 
 
 class ProcessMetrics:

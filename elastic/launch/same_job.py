@@ -57,7 +57,7 @@ async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
     directory, for processes that join later. A process that writes the run's files (`with_files`)
     archives it too, because its run directory may be a different one.
     """
-    if run.code is None:
+    if run.code is None or not run.code.archive:
         return
     key, mine = code_key(run.job), run.code.digests
     is_first = await store.get(key) is None

@@ -74,7 +74,8 @@ def check(
     from rich.table import Table
 
     from everstep.trainer.burn_in.findings import Finding
-    from everstep.trainer.config.file import ConfigError, load
+    from everstep.trainer.config.file import ConfigError
+    from everstep.trainer.config.short_job import load_as_written
     from everstep.trainer.operations.node_checks import (
         check_node,
         check_store,
@@ -92,7 +93,7 @@ def check(
 
     if config is not None:
         try:
-            add(check_store(load(config, []).store))
+            add(check_store(load_as_written(config).store))
         except ConfigError as error:
             refuse(str(error))
     for finding in check_node("long" if long else "quick"):

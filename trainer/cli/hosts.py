@@ -18,7 +18,7 @@ from everstep.trainer.cli.options import (
     NewStage,
     Overrides,
     Slurm,
-    load_job,
+    load_running_job,
     own_allocation,
     refuse,
     refusing,
@@ -62,11 +62,12 @@ def controller(
     When the job ends, the exit code is that of `everstep run`. A controller that is stopped earlier
     exits with 0.
     """
+    from everstep.trainer.config.short_job import load_as_written
     from everstep.trainer.launch.roles import run_controller
 
-    loaded, injected = load_job(config, with_new_stage(overrides, new_stage), faults)
     with refusing(ValueError, RuntimeError, OSError):
-        finish = run_controller(loaded, injected, run_dir, name, typer.echo, lingers=linger)
+        written = load_as_written(config, with_new_stage(overrides, new_stage))
+        finish = run_controller(written, faults, run_dir, name, typer.echo, lingers=linger)
     if finish is not None:
         typer.echo(outcome_line(finish.outcome, finish.reason))
         raise typer.Exit(ExitCode.of(finish.outcome))
@@ -140,6 +141,7 @@ def agent(
     import socket
 
     from everstep.elastic.agent.events import Departure
+    from everstep.trainer.config.short_job import load_as_written
     from everstep.trainer.launch.roles import node_number, run_agent
 
     run_dir = run_dir or Path("runs", config.stem)
@@ -162,10 +164,10 @@ def agent(
         use = Use(trains=True, run_dir=run_dir)
         read = partial(read_job, config, overrides, faults, allocation, use)
         raise typer.Exit(run_node(allocation, read, run_dir))
-    loaded, injected = load_job(config, overrides, faults)
     with refusing(ValueError, RuntimeError, OSError):
+        written = load_as_written(config, overrides)
         number = node_number(node, os.environ, socket.gethostname())
-        departure = run_agent(loaded, injected, run_dir, number, host, typer.echo, lingers=linger)
+        departure = run_agent(written, faults, run_dir, number, host, typer.echo, lingers=linger)
     typer.echo(f"node{number} left because {departure or 'it was asked to end at once'}.")
     codes: dict[Departure | None, int] = {
         Departure.JOB_OVER: ExitCode.COMPLETED,
@@ -198,7 +200,7 @@ def stop(
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.trainer.launch.roles import stop_job
 
-    loaded, _ = load_job(config, overrides or [], None)
+    loaded = load_running_job(config, overrides or [])
     try:
         stop_job(loaded, typer.echo, wait=wait, save=save)
     except Unanswered as error:
@@ -229,7 +231,7 @@ def drain(
     """
     from everstep.trainer.launch.roles import drain_node
 
-    loaded, _ = load_job(config, overrides or [], None)
+    loaded = load_running_job(config, overrides or [])
     with refusing(ValueError, RuntimeError, OSError):
         drain_node(loaded, node, "" if undo else reason)
     asked = f"return node{node} to service" if undo else f"drain node{node}"

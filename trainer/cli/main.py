@@ -25,7 +25,14 @@ from everstep.trainer.cli.data import app as data
 from everstep.trainer.cli.faults import chaos, inject
 from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.megatron import megatron
-from everstep.trainer.cli.options import TORCHRUN, Overrides, load_job, refuse, refusing
+from everstep.trainer.cli.options import (
+    TORCHRUN,
+    Overrides,
+    load_job,
+    load_running_job,
+    refuse,
+    refusing,
+)
 from everstep.trainer.cli.overview import GroupedCommands
 from everstep.trainer.cli.plan import check_model, plan
 from everstep.trainer.cli.profile import profile
@@ -187,7 +194,7 @@ def status(
     with refusing(ValueError, RuntimeError):
         known = 0
         if job.is_file():
-            config = load_job(job, overrides or [], None)[0]
+            config = load_running_job(job, overrides or [])
             read: Callable[[], JobStatus] = partial(read_store, config)
         else:
             reader = StatusReader(job)

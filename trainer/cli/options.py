@@ -73,6 +73,16 @@ def load_job(
         return read_job(config, overrides, faults, use=use)
 
 
+def load_running_job(config: Path, overrides: list[str]) -> RunConfig:
+    """Return the settings for a command to a job in etcd, without its script, or exit."""
+    from everstep.trainer.config.short_job import ShortJob, load_as_written
+    from everstep.trainer.launch.shared_job import for_command
+
+    with refusing(ValueError, RuntimeError, OSError):
+        written = load_as_written(config, overrides)
+        return for_command(written) if isinstance(written, ShortJob) else written
+
+
 def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:
     """Return a context manager for the run directory: --run-dir, or else a new runs/NAME-TIME."""
     from everstep.elastic.run_files.run_dir import reserved

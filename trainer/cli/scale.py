@@ -9,7 +9,7 @@ from uuid import uuid4
 
 import typer
 
-from everstep.trainer.cli.options import Overrides, load_job, refuse, refusing
+from everstep.trainer.cli.options import Overrides, load_running_job, refuse, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 
@@ -77,7 +77,7 @@ def scale(
     try:
         with refusing(ValueError, RuntimeError, OSError):
             if run.is_file():
-                scale_through_store(load_job(run, overrides or [], None)[0], progress)
+                scale_through_store(load_running_job(run, overrides or []), progress)
             else:
                 scale_through_directory(run, progress)
     except KeyboardInterrupt:

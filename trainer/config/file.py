@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -79,33 +80,50 @@ def load_settings(
 
     Error messages name `source` in place of the file.
     """
-    tree = deepcopy(settings)
-    _resolve_aliases(tree)
-    _drop_former_policy(tree)
-    for override in overrides:
-        _apply(tree, override)
-    try:
-        tree = _with_hf(_meant(tree, ()))
+    with explained(source):
+        tree = _with_hf(with_overrides(settings, overrides))
         config = RunConfig.model_validate(_fitted(tree, allocation) if allocation else tree)
+    if problem := next(beyond_limits(config.model), None):
+        raise ConfigError(problem)
+    return config
+
+
+@contextmanager
+def explained(source: str) -> Iterator[None]:
+    """Turn pydantic's errors about the settings of `source` into a ConfigError."""
+    try:
+        yield
     except ValidationError as error:
         problems = (line for detail in error.errors() for line in _explain(detail))
         lines = first_problems(map(_with_alias, problems))
         # A setting that may be of several types has an error for each of them.
         lines = list(dict.fromkeys([f"{source} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
-    if problem := next(beyond_limits(config.model), None):
-        raise ConfigError(problem)
-    return config
+
+
+def with_overrides(settings: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
+    """Return a copy of `settings` with `overrides`, typed but unvalidated. Raises ConfigError."""
+    tree = deepcopy(settings)
+    _resolve_aliases(tree)
+    _drop_former_policy(tree)
+    for override in overrides:
+        _apply(tree, override)
+    return dict(_meant(tree, ()))
 
 
 def overridden(overrides: Sequence[str]) -> dict[str, Any]:
     """Return the settings that `overrides` give, by section, unvalidated. Raises ConfigError."""
-    tree: dict[str, Any] = {}
-    for override in overrides:
-        _apply(tree, override)
-    return {
-        name: section for name, section in _meant(tree, ()).items() if isinstance(section, dict)
-    }
+    tree = with_overrides({}, overrides)
+    return {name: section for name, section in tree.items() if isinstance(section, dict)}
+
+
+def merged(settings: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
+    """Return nested `settings` in which each setting of `changes` is added or replaced."""
+    result = settings | changes
+    for name, change in changes.items():
+        if isinstance(change, dict) and isinstance(settings.get(name), dict):
+            result[name] = merged(settings[name], change)
+    return result
 
 
 def _drop_former_policy(tree: dict[str, Any]) -> None:

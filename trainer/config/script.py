@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 from dataclasses import dataclass, fields
+from pathlib import Path
 from typing import Any, Final, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
@@ -54,6 +57,24 @@ class Script:
         return {field.name: value for field, value in values if value != field.default}
 
 
+def job_name(script: Script) -> str:
+    """Return the default job name for a script, which is derived from its file or module."""
+    name = script.module or Path(script.path).stem
+    return re.sub("[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "script"
+
+
+def split_arguments(line: str) -> list[str]:
+    """Split a command line as a shell would, but expand nothing. Raises ValueError."""
+    # shlex keeps escaped line breaks, and would see a comment in the middle of a word.
+    kept_or_dropped = r"""('[^']*'|"(?:\\.|[^"\\])*"|\\[^\n]#?)|\\\n|(?<!\S)#[^\n]*"""
+    try:
+        return shlex.split(re.sub(kept_or_dropped, r"\1", line, flags=re.DOTALL))
+    except ValueError as error:
+        raise ValueError(
+            f"script.arguments: {error}. Check the quotes and backslashes, or write a list."
+        ) from None
+
+
 class ScriptConfig(Settings):
     """The training script. `everstep megatron --dry-run` writes this section (docs/loops.md)."""
 
@@ -61,7 +82,8 @@ class ScriptConfig(Settings):
     """The script's Python file or, with script.is_program, the program. The path must be the same
     on every node."""
     arguments: tuple[str, ...] = ()
-    """Command-line arguments of the script."""
+    """Command-line arguments of the script. You can also write them as one string, which is split
+    as in a shell, without expanding variables."""
     module: Text | None = None
     """Name of the module to run, as with `torchrun -m`. script.path is then its file."""
     wrapper: tuple[str, ...] = ()
@@ -87,6 +109,13 @@ class ScriptConfig(Settings):
     """On everstep's loop, whether the script calls Megatron's `pretrain` instead of
     `everstep.train`. `everstep megatron` sets this. If it is null, as in job files of 0.3.0, a
     script with train.schedule_by_samples is assumed to call `pretrain`."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _split(cls, section: Any) -> Any:
+        if isinstance(section, dict) and isinstance(line := section.get("arguments"), str):
+            return section | {"arguments": split_arguments(line)}
+        return section
 
     @property
     def called(self) -> Script | None:

@@ -78,17 +78,36 @@ def join_stored_job(config: RunConfig, run_dir: Path) -> None:
 
     The running job's file digests come from the key-value store.
     """
+    with suppress(OSError):
+        if (config.script.path or config.model.provider) and not _has_complete_snapshot():
+            saved = snapshot.read_archive(run_dir / CODE_FILE)
+            if saved.digests() == _running_digests(config):
+                _use(saved, run_dir)
 
+
+def unread_code(config: RunConfig) -> Code | None:
+    """Return the `Code` for a controller, which must not run the script and may not even have it.
+
+    Until an agent has joined, the digests cover only the imports that the source code shows.
+    """
+    if _has_complete_snapshot():
+        return final_code((), ())
+    digests = _running_digests(config)
+    if digests is None and (script := config.script.called):
+        with suppress(OSError):
+            digests = user_files.of_script(script.path, script.module).digests()
+    return Code(digests, archive="") if digests else None
+
+
+def _running_digests(config: RunConfig) -> Mapping[str, str] | None:
     async def ask() -> Mapping[str, str] | None:
         async with asyncio.timeout(STORE_SECONDS), open_store(config.store, Path(os.devnull)) as at:
             return await stored_digests(at, config.job)
 
     # A problem with the store recurs when the process joins, and is reported then.
     with suppress(OSError, ValueError, StoreUnavailable, StoreRefused):
-        if (config.script.path or config.model.provider) and not _has_complete_snapshot():
-            saved = snapshot.read_archive(run_dir / CODE_FILE)
-            if saved.digests() == asyncio.run(ask()):
-                _use(saved, run_dir)
+        return asyncio.run(ask())
+    return None
 
 
 def _has(entry: str) -> bool:

@@ -8,9 +8,11 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.checks import check_allowed
 from everstep.elastic.faults.faults_file import load_faults
 from everstep.elastic.faults.schema import Fault
-from everstep.trainer.config.file import load
+from everstep.trainer.config.file import load_settings, read_settings
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.short_job import is_short, short_job
 from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.script_command import read_short_job
 from everstep.trainer.launch.written_job import Use, load_for
 
 
@@ -26,10 +28,12 @@ def read_job(
     If `use` is given, a job file that --dry-run wrote may fall back from Megatron's loop to
     everstep's.
     """
-    if use is None:
-        loaded = load(config, overrides, allocation)
-    else:
+    if use is not None:
         loaded = load_for(use, config, overrides, faults, allocation)
+    elif is_short(settings := read_settings(config)):
+        loaded = read_short_job(short_job(settings, str(config), overrides), None, allocation)
+    else:
+        loaded = load_settings(settings, str(config), overrides, allocation)
     return with_faults(loaded, faults, allocation)
 
 

@@ -81,7 +81,11 @@ class Resumable(ABC):
     def changed_code(self, code: Code | None) -> list[str]:
         """Return the user's files that differ from those that the run last trained with."""
         before = self.earlier.code if self.earlier is not None else {}
-        return changed_files(before, code.digests) if before and code else []
+        now = code.digests if code else {}
+        # A controller may know only some of the files, and a new import changes its importer too.
+        common = before.keys() & now.keys()
+        is_same = common and all(before[name] == now[name] for name in common)
+        return changed_files(before, now) if before and now and not is_same else []
 
 
 def earlier_run(run_dir: Path, new: bool, seconds: float) -> EarlierRun | None:

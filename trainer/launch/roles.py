@@ -14,15 +14,17 @@ from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.controller.events import Finish
-from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.output import STDOUT
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.job_code import join_stored_job
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
+from everstep.trainer.launch.read_job import with_faults
+from everstep.trainer.launch.shared_job import for_agent, for_controller
 from everstep.trainer.views.job_output import shown_node
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
@@ -32,8 +34,8 @@ KUBE_NODE = "EVERSTEP_KUBE_NODE"
 
 
 def run_controller(
-    config: RunConfig,
-    faults: tuple[Fault, ...],
+    written: RunConfig | ShortJob,
+    faults_file: Path | None,
     run_dir: Path,
     name: str | None,
     notify: Callable[[str], None],
@@ -46,7 +48,9 @@ def run_controller(
 
     is_launched = _end_with_parent()
     outlive_terminal()
-    _check_endpoints(config, "controller")
+    _check_endpoints(written, "controller")
+    config = for_controller(written, notify) if isinstance(written, ShortJob) else written
+    config, faults = with_faults(config, faults_file)
     join_stored_job(config, run_dir)
     if is_launched:
         leave_signals_to_parent()
@@ -58,8 +62,8 @@ def run_controller(
 
 
 def run_agent(
-    config: RunConfig,
-    faults: tuple[Fault, ...],
+    written: RunConfig | ShortJob,
+    faults_file: Path | None,
     run_dir: Path,
     node: int,
     host: str | None,
@@ -77,7 +81,9 @@ def run_agent(
 
     is_launched = _end_with_parent()
     outlive_terminal()
-    _check_endpoints(config, "agent")
+    _check_endpoints(written, "agent")
+    config = for_agent(written, run_dir) if isinstance(written, ShortJob) else written
+    config, faults = with_faults(config, faults_file)
     _check_node(config, node)
     join_stored_job(config, run_dir)
     role = Role(range(node, node + 1), host, is_launched=is_launched)
@@ -166,7 +172,7 @@ def _check_node(config: RunConfig, node: int) -> None:
         )
 
 
-def _check_endpoints(config: RunConfig, command: str) -> None:
+def _check_endpoints(config: RunConfig | ShortJob, command: str) -> None:
     if config.store.kind != "etcd" or not config.store.endpoints:
         raise ValueError(
             "This job is local: it starts with `everstep run`, and stops with Ctrl-C or SIGTERM. "

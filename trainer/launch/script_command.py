@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from everstep.trainer.config.file import load_settings, overridden
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.trainer.config.file import load_settings, merged, overridden
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
+from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import script_of
@@ -67,7 +70,7 @@ class Launch(Command):
 
     @cached_property
     def _why_unread(self) -> str:
-        megatron = overridden(self.overrides).get("megatron", {})
+        megatron = self._given("megatron")
         return why_unread(self.script, megatron.get("protection", "auto"))
 
     def on(self, loop: str) -> ScriptJob:
@@ -95,7 +98,7 @@ class Launch(Command):
         # Spares do not count in Megatron's world size.
         script = replace(script, world_size=max(0, devices - spares))
         flags = self._flags(script)
-        settings = job_settings(script, flags, overridden(self.overrides).get("health", {}))
+        settings = job_settings(script, flags, self._given("health"))
         settings["cluster"] = {name: count for name, count in cluster.items() if count}
         config = self._loaded(settings)
         check_against_flags(config, script, flags)
@@ -118,9 +121,12 @@ class Launch(Command):
         """Return the numbers of nodes, devices and spares that the options and overrides give."""
         per_node = self.per_node or count_accelerators() or 0
         cluster = {"nodes": self.nodes, "devices_per_node": per_node, "spare_devices": 0}
-        given = overridden(self.overrides).get("cluster", {})
+        given = self._given("cluster")
         # A value that is not an integer is rejected later, with all other invalid settings.
         return cluster | {name: given[name] for name in cluster if isinstance(given.get(name), int)}
+
+    def _given(self, section: str) -> dict[str, Any]:
+        return dict(overridden(self.overrides).get(section, {}))
 
     def _loaded(self, settings: dict[str, Any]) -> RunConfig:
         config = load_settings(settings, f"the job of {self.path}", self.overrides)
@@ -130,3 +136,44 @@ class Launch(Command):
                 f"{config.script.loop} instead."
             )
         return config
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ShortLaunch(Launch):
+    """The command line that a short job file stands for."""
+
+    short: ShortJob
+
+    @cached_property
+    def script(self) -> Script:
+        return self.short.script
+
+    def _given(self, section: str) -> dict[str, Any]:
+        given = self.short.settings.get(section)
+        return given if isinstance(given, dict) else {}
+
+    def _loaded(self, settings: dict[str, Any]) -> RunConfig:
+        return load_settings(merged(settings, self.short.settings), self.short.source)
+
+
+def read_short_job(
+    short: ShortJob,
+    run_dir: Path | None = None,
+    allocation: Allocation | None = None,
+    *,
+    has_other_nodes: bool = False,
+) -> RunConfig:
+    """Complete a short job file by reading its script. Raises ValueError."""
+    job = _ShortLaunch(
+        short.script.path,
+        short.script.arguments,
+        loop="megatron",
+        run_dir=run_dir,
+        is_allocated=has_other_nodes or allocation is not None,
+        short=short,
+    ).job()
+    for note in dict.fromkeys(job.notes):
+        print(note, file=sys.stderr)
+    # A dump hides the store's password.
+    settings = merged(job.config.model_dump(mode="json", exclude_unset=True), short.settings)
+    return load_settings(settings, short.source, allocation=allocation)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from contextlib import suppress
 from importlib.metadata import version
@@ -14,7 +13,7 @@ import msgspec
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import Script
+from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.config.versions import PACKAGE_INFO, check_own_loop_versions, megatron_version
 from everstep.trainer.launch.job_code import keep_script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
@@ -54,12 +53,6 @@ def open_script(script: Script) -> None:
     keep_script(script)
     if not snapshot.exists(script.path):
         raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
-
-
-def job_name(script: Script) -> str:
-    """Return the default job name for a script, which is derived from its file or module."""
-    name = script.module or Path(script.path).stem
-    return re.sub("[^a-z0-9]+", "-", name.lower())[:63].strip("-") or "script"
 
 
 def read_script(script: Script) -> Read:

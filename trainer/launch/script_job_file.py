@@ -29,6 +29,15 @@ ARGUMENTS = {
 """Megatron's flags for the settings that error messages mention."""
 
 
+class _Dumper(yaml.SafeDumper):
+    """Also quotes the text that only Helm reads as a number or a boolean, such as 1e-5 and y."""
+
+    def represent_data(self, data: Any) -> yaml.Node:
+        if isinstance(data, str) and re.fullmatch(r"[-+]?\.?\d[-+.\w]*|[yYnN]", data):
+            return self.represent_scalar("tag:yaml.org,2002:str", data, style="'")
+        return super().represent_data(data)
+
+
 def job_notes(job: ScriptJob, launch: Launch) -> str:
     """Return YAML comments about the job's training loop and the script's flags."""
     notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
@@ -40,7 +49,7 @@ def job_file(job: ScriptJob, launch: Launch) -> str:
     settings = _settings(job)
     if job.is_default:
         settings["script"].setdefault("fallback", True)
-    text = yaml.safe_dump(settings, sort_keys=False, default_flow_style=None)
+    text = yaml.dump(settings, Dumper=_Dumper, sort_keys=False, default_flow_style=None)
     return job_notes(job, launch) + text
 
 

@@ -16,6 +16,7 @@ from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.job_code import unread_code
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
@@ -80,7 +81,7 @@ class MegatronLoop(Loop[MegatronStart]):
     ) -> tuple[Prepared, list[str]]:
         """Build the run without opening the data or the model, which the ranks do themselves."""
         config, found = self.config, found or MegatronStart()
-        code = self._code()
+        code = self._code(role)
         # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
         if config.cluster.devices_per_node > 1:
             os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -100,8 +101,10 @@ class MegatronLoop(Loop[MegatronStart]):
             problems.append(missing)
         return Prepared(config, run, found), problems
 
-    def _code(self) -> Code | None:
-        return job_code(self.config)
+    def _code(self, role: Role) -> Code | None:
+        # Importing the script may need a GPU's driver, which a controller's own host may lack.
+        may_read = role.nodes or role.is_launched
+        return job_code(self.config) if may_read else unread_code(self.config)
 
     def config_for_children(self, run: RunSpec) -> RunConfig:
         """Return the job's settings, which a resume does not change."""

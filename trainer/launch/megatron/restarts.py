@@ -44,7 +44,7 @@ class RestartsLoop(MegatronLoop):
             )
         return _CommandStart(found.earlier)
 
-    def _code(self) -> None:
+    def _code(self, role: Role) -> None:
         """Keep no copy of the code, because the command reads its files itself."""
         snapshot.release()
 

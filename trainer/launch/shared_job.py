@@ -1,0 +1,88 @@
+"""Completes a short job file for the processes of a job that share an etcd.
+
+Only agents read the script, because importing it may need a GPU's driver. The first agent stores
+the job's settings as it joins (`elastic.launch.same_job`). Controllers, later agents and commands
+such as `everstep status` take them from the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from everstep.elastic.launch.stored_job import NoJob, Notify
+from everstep.elastic.launch.upgrade import await_own_protocol
+from everstep.elastic.protocol.keys import settings_key
+from everstep.elastic.store.open import open_store
+from everstep.elastic.store.port import Store, StoreUnavailable
+from everstep.trainer.config.file import ConfigError
+from everstep.trainer.config.megatron_defaults import HEALTH
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.short_job import ShortJob
+from everstep.trainer.launch.job_code import STORE_SECONDS
+from everstep.trainer.launch.run_spec import for_workers
+from everstep.trainer.launch.script_command import read_short_job
+
+LOOK_SECONDS: Final = 0.5
+
+
+def for_agent(short: ShortJob, run_dir: Path) -> RunConfig:
+    """Return the running job's settings if the file agrees with them, and else read the script."""
+    # A problem with the store recurs when the agent joins, and is reported then.
+    with suppress(OSError, StoreUnavailable, ConfigError):
+        if stored := asyncio.run(asyncio.wait_for(_ask(short), STORE_SECONDS)):
+            config = short.completed_by(stored)
+            if for_workers(config, run_dir).model_dump(mode="json") == stored:
+                return config
+    return read_short_job(short, run_dir, has_other_nodes=True)
+
+
+def for_controller(short: ShortJob, notify: Notify) -> RunConfig:
+    """Wait until an agent has read the script, and return the job's settings."""
+    from everstep.elastic.launch.metrics import waiting_page
+    from everstep.elastic.launch.serve import reached
+
+    waiting = (
+        f"Waiting for the first agent to read {short.script.path}. If this takes long, check that "
+        "the agents have started, and look for errors in their output."
+    )
+
+    async def wait() -> dict[str, Any]:
+        async with reached(short.store, Path(os.devnull), notify) as store:
+            await await_own_protocol(store, short.job, HEALTH["lease_seconds"], notify)
+            if not (stored := await _stored(store, short.job)):
+                notify(waiting)
+            while not stored:
+                await asyncio.sleep(LOOK_SECONDS)
+                with suppress(StoreUnavailable):
+                    stored = await _stored(store, short.job)
+            return stored
+
+    with waiting_page(short.metrics, waiting):
+        return short.completed_by(asyncio.run(wait()))
+
+
+def for_command(short: ShortJob) -> RunConfig:
+    """Return the running job's settings. Raises NoJob, or an error of the store."""
+    if not short.store.endpoints:
+        raise NoJob(f"{short.source} has no store.endpoints, so its job cannot be found in etcd.")
+    if stored := asyncio.run(_ask(short)):
+        return short.as_running(stored)
+    raise NoJob(
+        f"The store has no job {short.job}. Either it was stopped, or no agent has read "
+        f"{short.script.path} yet. Check that the agents have started, and look at their output."
+    )
+
+
+async def _ask(short: ShortJob) -> dict[str, Any]:
+    async with open_store(short.store, Path(os.devnull)) as store:
+        return await _stored(store, short.job)
+
+
+async def _stored(store: Store, job: str) -> dict[str, Any]:
+    payload = await store.get(settings_key(job))
+    return dict(json.loads(payload)["config"]) if payload else {}
