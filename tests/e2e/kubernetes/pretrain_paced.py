@@ -1,0 +1,21 @@
+"""The example's script, with ranks that leave the CPU idle for most of a step, as on real GPUs.
+
+At full speed, they would take the cores from the pods that a test waits for.
+"""
+
+import runpy
+import time
+from pathlib import Path
+
+from megatron.core.models.gpt import GPTModel
+
+
+def forward(model, *given, **named):
+    time.sleep(0.5)
+    return plain_forward(model, *given, **named)
+
+
+plain_forward, GPTModel.forward = GPTModel.forward, forward
+runpy.run_path(
+    str(Path(__file__).parents[3] / "examples/megatron_script/pretrain.py"), run_name="__main__"
+)
