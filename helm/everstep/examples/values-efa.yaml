@@ -12,8 +12,11 @@ args: >-
   --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
   --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
   --save /data/checkpoints --load /data/checkpoints --save-interval 1000
-# RDMA locks memory. IPC_LOCK lifts the memlock limit, but only for root.
-pods: {user: 0, group: 0}
+pods:
+  env: [{name: CUDA_DEVICE_MAX_CONNECTIONS, value: "1"}]    # Megatron needs this for TP before Blackwell
+  # RDMA locks memory. IPC_LOCK lifts the memlock limit, but only for root.
+  user: 0
+  group: 0
 agent:
   nodeSelector: {node.kubernetes.io/instance-type: p5.48xlarge}
   # EFA traffic cannot leave its zone.

@@ -12,3 +12,5 @@ args: >-
   --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
   --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
   --save /data/checkpoints --load /data/checkpoints --save-interval 1000
+pods:
+  env: [{name: CUDA_DEVICE_MAX_CONNECTIONS, value: "1"}]    # Megatron needs this for TP before Blackwell

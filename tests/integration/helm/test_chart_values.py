@@ -7,6 +7,8 @@ import pytest
 import yaml
 from charts import CHART, EXAMPLES, Values, example, find, merged, objects, render
 
+from everstep.trainer.config.short_job import is_short, short_job
+
 MEGATRON = example("values-megatron")
 
 
@@ -21,6 +23,13 @@ def container(**fields: object) -> Values:
 def test_the_manual_begins_with_the_megatron_example() -> None:
     page = (CHART.parents[1] / "docs" / "kubernetes.md").read_text()
     assert yaml.safe_load(page.split("```")[1].removeprefix("yaml")) == MEGATRON
+
+
+def test_everstep_reads_the_script_and_its_arguments() -> None:
+    settings = yaml.safe_load(find(objects(MEGATRON), "ConfigMap", "-job")["data"]["job.yaml"])
+    assert is_short(settings)
+    script = short_job(settings, "job.yaml").script
+    assert [script.path, *script.arguments] == [MEGATRON["script"], *MEGATRON["args"].split()]
 
 
 def test_numbers_among_the_arguments_become_strings() -> None:

@@ -116,6 +116,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: HOME, value: /tmp}
+            - name: CUDA_DEVICE_MAX_CONNECTIONS
+              value: "1"
           ports:
             - {name: metrics, containerPort: 9401, protocol: TCP}
           startupProbe:
@@ -229,6 +231,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - {name: HOME, value: /tmp}
+            - name: CUDA_DEVICE_MAX_CONNECTIONS
+              value: "1"
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
           startupProbe:
@@ -635,6 +639,8 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
+        - name: CUDA_DEVICE_MAX_CONNECTIONS
+          value: "1"
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
