@@ -14,6 +14,8 @@ from everstep.health.node_signals import Condition, Metadata
 
 INDEX_LABELS = ("apps.kubernetes.io/pod-index", "batch.kubernetes.io/job-completion-index")
 """The labels that hold a pod's index. Older Kubernetes versions have it only in the pod's name."""
+FALLBACK_LABEL = "everstep/fallback-gpus"
+"""The label of a pod that runs in place of a Pending one, with its number of GPUs."""
 USUAL = frozenset({"ContainerCreating", "PodInitializing", ""})
 """The waiting reasons of a container that starts normally."""
 
@@ -60,13 +62,45 @@ class PodStatus(msgspec.Struct, frozen=True, rename="camel"):
     message: str = ""
     conditions: list[PodCondition] = []
     container_statuses: list[Container] = []
+    init_container_statuses: list[Container] = []
+    phase: str = ""
+    nominated_node_name: str = ""
+
+
+class Owner(msgspec.Struct, frozen=True, rename="camel"):
+    """The object that a pod belongs to, such as a StatefulSet."""
+
+    api_version: str
+    kind: str
+    name: str
+    uid: str
+
+
+class PodMetadata(Metadata, frozen=True, rename="camel"):
+    """The metadata of a pod."""
+
+    uid: str = ""
+    deletion_timestamp: str | None = None
+    owners: list[Owner] = msgspec.field(name="ownerReferences", default_factory=list)
 
 
 class Pod(msgspec.Struct, frozen=True, rename="camel"):
     """A pod, as the API server sends it."""
 
-    metadata: Metadata
+    metadata: PodMetadata
     status: PodStatus = PodStatus()
+    spec: msgspec.Raw = msgspec.Raw(b"{}")
+
+    @property
+    def fallback_gpus(self) -> int:
+        """The number of GPUs of a pod that runs in place of a Pending one, or 0 for other pods."""
+        return int(self.metadata.labels.get(FALLBACK_LABEL, 0))
+
+    @property
+    def is_unschedulable(self) -> bool:
+        """Whether the scheduler has found no node for the pod, not even by preempting others."""
+        reasons = (it.reason for it in self.status.conditions if it.type == "PodScheduled")
+        return "Unschedulable" in reasons and not self.status.nominated_node_name
 
 
 def node_of_pod(pod: Pod) -> int | None:
@@ -85,8 +119,10 @@ def pod_trouble(pod: Pod) -> str:
         return _sentence(status.reason, status.message)
     for condition in status.conditions:
         if condition.type == "PodScheduled" and condition.status == "False":
-            return _sentence(condition.reason, condition.message)
-    for container in status.container_statuses:
+            # The scheduler goes on to list why each of its ways to make room has failed.
+            why = re.split(r" (?:no new claims to deallocate|preemption:)", condition.message)[0]
+            return _sentence(condition.reason, why)
+    for container in (*status.init_container_statuses, *status.container_statuses):
         before = container.last_state.terminated or container.state.terminated
         waiting = container.state.waiting
         if before is not None and before.reason == "OOMKilled":

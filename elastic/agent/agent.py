@@ -307,6 +307,7 @@ class _Life:
             self._snapshots.address,
             spec.rack,
             spec.host_name,
+            spec.absent,
         )
         self._processes.rendezvous = self.machine.record.rendezvous
         lease = await store.lease(spec.health.lease_seconds)

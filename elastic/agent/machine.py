@@ -192,6 +192,7 @@ class AgentMachine:
         snapshots: str = "",
         rack: str = "",
         host: str = "",
+        absent: tuple[DeviceId, ...] = (),
     ) -> None:
         self.state = State.CATCHING_UP
         self.hardware = hardware or HardwareHealth(node, life, devices, rules)
@@ -204,6 +205,7 @@ class AgentMachine:
         self._snapshots = snapshots
         self._rack = rack
         self._host = host
+        self._absent = absent
         self._fabrics: dict[DeviceId, str] = {}
         self._gpus: dict[DeviceId, str] = {}
         self._parts = parts
@@ -244,6 +246,7 @@ class AgentMachine:
             self._drains_since,
             self._fabric,
             tuple(self._gpus.items()),
+            self._absent,
         )
 
     @property

@@ -111,6 +111,8 @@ class NodeSpec:
     """The node's addresses besides `host` over which snapshots may travel."""
     names_snapshot_network: bool = False
     """Whether the user has chosen these addresses."""
+    absent: tuple[DeviceId, ...] = ()
+    """The node's further devices, for which this host has no GPU."""
 
 
 @dataclass(slots=True)

@@ -57,7 +57,8 @@ class ClusterConfig(Settings):
     start_timeout_seconds: Seconds | None = None
     """Seconds that a new job waits for all of its GPUs before it starts with the available ones, at
     reduced TP degrees. If null, the job waits for health.spawn_timeout_seconds, and starts only if
-    spares can replace the missing GPUs."""
+    spares can replace the missing GPUs. With a value, a node may also join with fewer GPUs than
+    cluster.devices_per_node."""
     return_timeout_seconds: Seconds | None = None
     """Seconds that a job which cannot continue waits for nodes to return. The job then resumes from
     its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes. With

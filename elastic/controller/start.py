@@ -26,12 +26,13 @@ class Start:
 
         The job waits for the list of checkpoints, because it may resume from one. If some GPUs are
         suspected of computing wrong results, it also waits for the spares. If a GPU will never get
-        a worker, a ready spare takes its place.
+        a worker, a ready spare takes its place. Nor does the job wait for GPUs that a node lacks.
         """
         if self._members.may_grow:
             has_workers = self._members.complete and not self._pending_reruns.devices
         else:
-            has_workers = self._staying() >= len(self._members.preferred)
+            absent = sum(len(agent.absent) for agent in self._members.agents.values())
+            has_workers = self._staying() + absent >= len(self._members.preferred)
         return has_workers and saves.is_listed and not self._awaits_spares(planner)
 
     def _awaits_spares(self, planner: Planner) -> bool:

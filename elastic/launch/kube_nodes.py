@@ -10,7 +10,7 @@ If the settings allow it, the leader deletes the pod once the agent's lease has 
 has been unreachable for long enough.
 
 While any node lacks an agent, the leader periodically asks Kubernetes why the pod is pending or was
-killed, and records the answer in the journal.
+killed, and records the answer in the journal. That needs no access to nodes (`kube_pods`).
 
 everstep does not cordon or annotate nodes. That is the task of tools that see all jobs, and two
 tools that cordon would need a shared limit. Draining the agent instead would end its pod, which
@@ -23,10 +23,12 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
+from importlib import import_module
 from random import Random
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.controller.events import DomainLabels, PodTrouble
+from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.protocol.keys import (
     decode,
     encode,
@@ -40,7 +42,7 @@ from everstep.elastic.store.port import Change, Store
 from everstep.health.node_signals import AllListed, NodeState, Unreachable
 
 LOOK_SECONDS, FIRST_LOOK_SECONDS = 60.0, 2.0
-"""The interval between checks on missing agents' pods, and the delay of the first check."""
+"""The longest and the first interval between checks on missing agents' pods. It doubles."""
 
 Notify = Callable[[str], None]
 
@@ -79,8 +81,8 @@ def drain_requests(
 class KubeNodes:
     """A watcher of the Kubernetes nodes on which a job runs.
 
-    It is active only while the controller `name` is the leader, and `settings` can disable it. It
-    calls `tell` with the reason why a node has no agent, and with the nodes' NVLink domains, which
+    It is active only while the controller `name` is the leader. It calls `tell` with the reason why
+    one of the `pods` has no agent and, with `settings.watch`, with the nodes' NVLink domains, which
     agents have no permission to read.
     """
 
@@ -93,7 +95,11 @@ class KubeNodes:
         settings: KubernetesConfig,
         tell: Callable[[PodTrouble | DomainLabels], None],
         notify: Notify,
+        pods: AgentPods | None,
     ) -> None:
+        self._pods = pods
+        self._look_seconds = FIRST_LOOK_SECONDS
+        self._problem = ""
         self._nodes = range(nodes)
         self._tell = tell
         self._told: dict[int, str] = {}
@@ -116,7 +122,7 @@ class KubeNodes:
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
         """Watch the Kubernetes nodes until the end of the block."""
-        if not self._settings.watch:
+        if not self._settings.watch and self._pods is None:
             yield
             return
         task = asyncio.create_task(self._follow())
@@ -128,7 +134,8 @@ class KubeNodes:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _follow(self) -> None:
-        # The import is deferred because workers and the simulation do not need it.
+        # Workers and the simulation do not need this import, and it would stall the event loop.
+        await asyncio.to_thread(import_module, "everstep.health.probes.kubernetes")
         from everstep.health.probes.kubernetes import KubeNodeWatch
 
         loop = asyncio.get_running_loop()
@@ -144,7 +151,7 @@ class KubeNodes:
         try:
             while True:
                 await self._learn_news()
-                if self._leads and watch is None:
+                if self._leads and watch is None and self._settings.watch:
                     watch = KubeNodeWatch(self._settings, hear, complain, Random())
                     watch.start()
                 elif not self._leads and watch is not None:
@@ -206,6 +213,7 @@ class KubeNodes:
             case _:
                 if (gone := node_of_agent(self._job, news.key)) is not None:
                     self._kube_nodes.pop(gone, None)
+                    self._look_seconds = FIRST_LOOK_SECONDS
                     self._look_at = min(self._look_at, now + FIRST_LOOK_SECONDS)
 
     def _expect_deletion(self, state: NodeState, now: float) -> None:
@@ -236,20 +244,27 @@ class KubeNodes:
 
     async def _look_at_pods(self) -> None:
         """Ask Kubernetes why the pods of missing nodes do not run, and report each reason once."""
-        missing = self._nodes - self._kube_nodes.keys()
-        self._look_at = asyncio.get_running_loop().time() + (LOOK_SECONDS if missing else math.inf)
-        if not missing or self._settings.pods is None:
+        self._look_at = math.inf
+        if self._pods is None:
             return
-        from everstep.health.probes.kubernetes import pod_troubles
-
-        with suppress(Unreachable):
-            troubles = await asyncio.to_thread(
-                pod_troubles, self._settings.namespace, self._settings.pods
-            )
-            for node in sorted(missing & troubles.keys()):
-                if self._told.get(node) != troubles[node]:
-                    self._told[node] = troubles[node]
-                    self._tell(PodTrouble(node, troubles[node]))
+        loop, missing = asyncio.get_running_loop(), self._nodes - self._kube_nodes.keys()
+        self._look_seconds = min(2 * self._look_seconds, LOOK_SECONDS)
+        try:
+            troubles, has_fallbacks, has_created = await asyncio.to_thread(self._pods.check)
+        except Unreachable as error:
+            if error.problem != self._problem:
+                await asyncio.to_thread(self._notify, f"Cannot check the agents' pods: {error}.")
+            self._problem, self._look_at = error.problem, loop.time() + self._look_seconds
+            return
+        self._problem = ""
+        if has_created:
+            self._look_at = loop.time() + FIRST_LOOK_SECONDS
+        elif missing or has_fallbacks:
+            self._look_at = loop.time() + self._look_seconds
+        for node in sorted(missing & troubles.keys()):
+            if self._told.get(node) != troubles[node]:
+                self._told[node] = troubles[node]
+                self._tell(PodTrouble(node, troubles[node]))
 
     def _delete_pods(self, kube_node: str) -> None:
         """Force-delete this job's pods on an unreachable node, which cannot confirm a deletion."""

@@ -94,6 +94,8 @@ class RunSpec:
     """The name of the training loop, for the journal. everstep's loop records none."""
     obstacles: Obstacles | None = None
     """What limits the level of protection on Megatron's loop, for the journal."""
+    absent_gpus: int = 0
+    """How many GPUs this host has fewer than cluster.devices_per_node."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -139,11 +141,14 @@ class RunSpec:
 def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: str = "") -> NodeSpec:
     """Return the specification for the agent of `node`, whose address is `host`."""
     networks = run.cluster.network, run.cluster.snapshot_network
+    devices = tuple(DeviceId(node, index) for index in range(run.cluster.devices_per_node))
+    present = len(devices) - run.absent_gpus
     return NodeSpec(
         job=run.job,
         node=node,
         host=host,
-        devices=tuple(DeviceId(node, index) for index in range(run.cluster.devices_per_node)),
+        devices=devices[:present],
+        absent=devices[present:],
         health=run.health,
         faults=run.faults,
         logs=run.logs,

@@ -23,7 +23,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from threading import Thread
 from typing import Any, TypeVar
 
 from everstep.elastic.agent.agent import Agent
@@ -35,6 +34,7 @@ from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.kube_nodes import KubeNodes
+from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.notices import NoticeSender
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec
@@ -48,7 +48,6 @@ from everstep.elastic.launch.stored_job import Notify, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.linux.addresses import interface_of, is_loopback
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.keys import (
     AGENTS,
     agent_key,
@@ -58,6 +57,7 @@ from everstep.elastic.protocol.keys import (
     key_of,
 )
 from everstep.elastic.protocol.messages import AgentRecord, Stop
+from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store
@@ -78,11 +78,19 @@ class EndedBySignal:
 
 
 async def serve_controller(
-    run: RunSpec, config: StoreConfig, name: str, notify: Notify, *, lingers: bool = False
+    run: RunSpec,
+    config: StoreConfig,
+    name: str,
+    notify: Notify,
+    listener: Listener,
+    pods: AgentPods | None,
+    *,
+    lingers: bool = False,
 ) -> Finish | EndedBySignal:
     """Run a controller, as standby or leader, until the job is over or a signal arrives.
 
-    Raises OtherJob or StoreRefused if the controller cannot join the job.
+    While it leads, it passes the journal to `listener`, and checks on the agents' `pods`. Raises
+    OtherJob or StoreRefused if the controller cannot join the job.
     """
     collect_garbage_rarely()
     async with init_duties(), reached(config, run.logs / "etcd.log", notify) as store:
@@ -97,17 +105,11 @@ async def serve_controller(
 
         def listen(entry: JournalEntry | StepLine) -> None:
             notices.listen(entry)
-            # No rank prints this error, and without a launcher nothing displays the journal.
-            if isinstance(entry, ScriptErrorEntry) and not run.is_launched:
-                text = (
-                    f"The script raised an exception in step {entry.step} on {entry.member}:\n"
-                    f"{entry.traceback}"
-                )
-                Thread(target=notify, args=(text,), daemon=True).start()
+            listener(entry)
 
         candidate = make_candidate(run, store, name, metrics.wrap_listener(listen), clock)
         kube_nodes = KubeNodes(
-            store, run.job, name, run.cluster.nodes, run.kubernetes, candidate.note, notify
+            store, run.job, name, run.cluster.nodes, run.kubernetes, candidate.note, notify, pods
         )
 
         async def take_part() -> Finish:

@@ -26,6 +26,7 @@ from everstep.elastic.run_files.status import (
     SILENT_SECONDS,
     SILENT_STEPS,
     JobStatus,
+    LostGpu,
 )
 from everstep.elastic.run_files.time_breakdown import FULL
 from everstep.elastic.store.port import Store
@@ -83,6 +84,7 @@ async def stored_status(
             str(member) for node in snapshot.nodes for member in node.ready if member not in placed
         ),
         quarantined=(),
+        lost_gpus=_lost_gpus(snapshot),
         nvlink_domains={f"node{it.node}": it.fabric for it in snapshot.nodes if it.fabric},
         failures=tuple(
             {
@@ -112,6 +114,21 @@ async def stored_status(
         wanted_replicas=asked.wanted if asked else None,
         wanted_reason=asked.reason if asked else None,
     )
+
+
+def _lost_gpus(job: JobSnapshot) -> tuple[LostGpu, ...]:
+    """Return the GPUs that are absent, or that have had no worker since their failure."""
+    ready = {member.device for node in job.nodes for member in node.ready}
+    hosts = {node.node: node.host or None for node in job.nodes}
+    uuids = dict(pair for node in job.nodes for pair in node.gpus)
+    lost = {
+        id: LostGpu(str(id), hosts.get(id.node), failure.evidence, uuids.get(id), failure.at)
+        for failure in (failed.failure for failed in job.failures)
+        if (id := failure.device) not in ready and failure.subject
+    }
+    for node in job.nodes:
+        lost |= {device: LostGpu(str(device), hosts[node.node]) for device in node.absent}
+    return tuple(lost.values())
 
 
 def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:

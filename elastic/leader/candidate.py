@@ -79,6 +79,7 @@ class Candidate:
         """Whether this candidate leads the job, or led it until its end."""
         self._stop: StopRequested | None = None
         self._labels: DomainLabels | None = None
+        self._troubles: dict[int, PodTrouble] = {}
         self._term: Term | None = None
 
     def stop(self, request: StopRequested) -> None:
@@ -92,6 +93,8 @@ class Candidate:
         if isinstance(event, DomainLabels):
             # They come only once, and perhaps while a new leader is still reading the store.
             self._labels = event
+        elif self._term is None:
+            self._troubles[event.node] = event
         if self._term is not None:
             self._term.enqueue(event)
 
@@ -178,6 +181,8 @@ class Candidate:
         self._term = term
         if self._labels is not None:
             term.enqueue(self._labels)
+        while self._troubles:
+            term.enqueue(self._troubles.popitem()[1])
         try:
             return await term.run()
         finally:

@@ -160,6 +160,8 @@ class JobStats:
     ready: dict[int, tuple[str, ...]] = field(default_factory=dict)
     """The workers that are ready, by node."""
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
+    lost: dict[str, FailureEntry | WorkersReadyEntry] = field(default_factory=dict)
+    """The GPUs that failed or are absent, with the entry that says so, until they have a worker."""
     pods: dict[int, str] = field(default_factory=dict)
     """The reason why a node has no agent, by node."""
     domains: dict[int, str] = field(default_factory=dict)
@@ -273,6 +275,8 @@ class JobStats:
                 node = int(entry.member.partition("/")[0].removeprefix("node"))
                 ready = self.ready.get(node, ())
                 self.ready[node] = tuple(member for member in ready if member != entry.member)
+                if entry.device is not None:
+                    self.lost[entry.member.partition("#")[0]] = entry
             case CheckpointEntry():
                 self.saved[entry.tier] = entry
                 self.failed_saves.pop(entry.tier, None)
@@ -288,6 +292,7 @@ class JobStats:
             case WorkersReadyEntry():
                 self.ready[entry.node] = tuple(entry.ready)
                 self.pods.pop(entry.node, None)
+                self._update_lost(entry)
             case StragglerEntry() if entry.slowness > 1.0:
                 self.slow[entry.device] = entry
             case StragglerEntry():
@@ -390,6 +395,7 @@ class JobStats:
             self.ready,
             self.quarantined,
             self.pods,
+            self.lost,
             self.domains,
             self.slow,
             self.slowest,
@@ -399,6 +405,15 @@ class JobStats:
         self.active, self.slow_user_code = 0, None
         self.replicas = self.asked = self.kept = None
         self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
+
+    def _update_lost(self, entry: WorkersReadyEntry) -> None:
+        for member in entry.ready:
+            device = member.partition("#")[0]
+            cause = self.lost.get(device)
+            # A late record of the agent may still list the worker that failed.
+            if not (isinstance(cause, FailureEntry) and cause.member == member):
+                self.lost.pop(device, None)
+        self.lost |= dict.fromkeys(entry.absent or (), entry)
 
     def _enter(self, condition: Condition, at: float, reason: str, phase: str) -> None:
         self.condition, self.since, self.reason, self.phase = condition, at, reason, phase

@@ -195,7 +195,11 @@ class Recorder:
         if gpus or self._ready.get(node) != ready:
             self._ready[node] = ready
             entry = WorkersReadyEntry(
-                node=node, ready=ready, host=host or UNSET, gpus=gpus or UNSET
+                node=node,
+                ready=ready,
+                host=host or UNSET,
+                gpus=gpus or UNSET,
+                absent=tuple(map(str, agent.absent)) or UNSET,
             )
             self.add_entry(at, entry)
 

@@ -12,6 +12,8 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.planning.protection import Protection
+from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.job import WorkersReadyEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlannedGuest,
     RanksKeptEntry,
@@ -36,6 +38,16 @@ class Quarantined(msgspec.Struct, frozen=True):
     device: str
     release_at: float
     reason: str
+
+
+class LostGpu(msgspec.Struct, frozen=True):
+    """A GPU that failed or is absent, and has no worker. Unknown values are None."""
+
+    device: str
+    host: str | None
+    reason: str = "the node started without it"
+    uuid: str | None = None
+    since: float | None = None
 
 
 class JobStatus(msgspec.Struct, frozen=True):
@@ -126,6 +138,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     last_rollback: RollbackEntry | None = None
     skipped_batches: tuple[tuple[int, int], ...] = ()
     """The first and the last batch of each range that the job has skipped, counted from 0."""
+    lost_gpus: tuple[LostGpu, ...] = ()
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -179,6 +192,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         time_breakdown={state: round(total, 3) for state, total in seconds.items()},
         nvlink_domains={f"node{n}": name for n, name in sorted(stats.domains.items()) if name},
         pods=tuple(f"node{node}: {why}" for node, why in sorted(stats.pods.items())),
+        lost_gpus=tuple(_lost_gpu(device, cause) for device, cause in stats.lost.items()),
         progress=progress,
         slowest_nodes=tuple(dict.fromkeys(nodes)),
         slowest_devices=dict(stats.slowest),
@@ -211,6 +225,12 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
     )
+
+
+def _lost_gpu(device: str, cause: FailureEntry | WorkersReadyEntry) -> LostGpu:
+    if isinstance(cause, WorkersReadyEntry):
+        return LostGpu(device, cause.host or None)
+    return LostGpu(device, cause.host or None, cause.evidence, cause.gpu or None, cause.at)
 
 
 def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:

@@ -1,4 +1,4 @@
-"""The watch of a Kubernetes cluster's nodes, and the inspection and deletion of pods.
+"""The watch of a Kubernetes cluster's nodes, and requests about pods and Events.
 
 A separate thread lists all nodes once, page by page, and then receives changes through one watch.
 It never polls the API server. Only the relevant JSON fields are decoded, so ten thousand nodes take
@@ -13,6 +13,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
 from random import Random
@@ -31,10 +32,11 @@ from everstep.health.node_signals import (
     Unreachable,
     node_state,
 )
-from everstep.health.pod_signals import Pod, node_of_pod, pod_trouble
+from everstep.health.pod_signals import Owner, Pod
 
 Listed = TypeVar("Listed")
 PAGE_OBJECTS = 500
+EVENT_CHARACTERS = 1000
 WATCH_SECONDS = 120
 """The time after which the API server ends a watch, and the next one starts. A connection that is
 silent for ANSWER_SECONDS longer is dead, whether or not bookmarks arrive every minute."""
@@ -60,7 +62,7 @@ class _Change(msgspec.Struct, frozen=True):
 
 
 class _Refused(msgspec.Struct, frozen=True):
-    """The error with which the API server ends a watch."""
+    """The error with which the API server ends a watch or rejects a request."""
 
     code: int = 0
     message: str = ""
@@ -176,17 +178,58 @@ class KubeNodeWatch:
         self._tell(state)
 
 
-def pod_troubles(namespace: str, selector: str | None) -> dict[int, str]:
-    """Return why the job's pods do not work, keyed by node number. Raises Unreachable."""
-    found: dict[int, str] = {}
+def list_pods(namespace: str, selector: str) -> list[Pod]:
+    """Return the selected pods. Raises Unreachable."""
     with _asking(f"list pods in {namespace}"):
         listed = partial(_connected().list_namespaced_pod, namespace, label_selector=selector)
-        for page in _pages(listed, _Page[Pod]):
-            for pod in page.items:
-                node, trouble = node_of_pod(pod), pod_trouble(pod)
-                if node is not None and trouble:
-                    found[node] = trouble
-    return found
+        return [pod for page in _pages(listed, _Page[Pod]) for pod in page.items]
+
+
+def create_pod(namespace: str, manifest: Any) -> None:
+    """Create a pod. Raises Unreachable."""
+    with _asking(f"create pods in {namespace}"):
+        try:
+            _connected().create_namespaced_pod(namespace, manifest, _request_timeout=ANSWER_SECONDS)
+        except client.ApiException as error:
+            # A quota or an admission policy answers 403 too, and only the message tells which.
+            with suppress(msgspec.DecodeError):
+                why = msgspec.json.decode(error.body or "", type=_Refused).message
+                raise Unreachable("the API server rejected the pod", f"({why})") from None
+            raise
+
+
+def delete_pod(namespace: str, name: str) -> None:
+    """Delete a pod with its usual grace period, if it still exists. Raises Unreachable."""
+    with _asking(f"delete pods in {namespace}"):
+        try:
+            _connected().delete_namespaced_pod(name, namespace, _request_timeout=ANSWER_SECONDS)
+        except client.ApiException as error:
+            if error.status != HTTPStatus.NOT_FOUND:
+                raise
+
+
+def create_event(
+    namespace: str, about: Owner, *, kind: str, reason: str, message: str, at: float, source: str
+) -> None:
+    """Create an Event that happened at the Unix time `at`. Raises Unreachable."""
+    when = datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    if len(message) > EVENT_CHARACTERS:
+        # A traceback has its error at the end.
+        message = f"{message[: EVENT_CHARACTERS // 2]} ... {message[-EVENT_CHARACTERS // 2 :]}"
+    event: Any = {
+        # Timestamps have whole seconds, and `kubectl get events` sorts by name.
+        "metadata": {"generateName": f"{about.name}.{int(at * 1e9):x}"},
+        "involvedObject": {**msgspec.to_builtins(about), "namespace": namespace},
+        "type": kind,
+        "reason": reason,
+        "message": message,
+        "source": {"component": "everstep", "host": source},
+        "firstTimestamp": when,
+        "lastTimestamp": when,
+        "count": 1,
+    }
+    with _asking(f"create events in {namespace}"):
+        _connected().create_namespaced_event(namespace, event, _request_timeout=ANSWER_SECONDS)
 
 
 def delete_pods(namespace: str, selector: str | None, kube_node: str) -> Iterator[str]:

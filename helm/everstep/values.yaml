@@ -4,6 +4,9 @@
 nodes: 0
 # -- Number of GPUs of each node.
 gpusPerNode: 0
+# -- Fewest GPUs with which a node is still used, such as 7, or 0 to wait for healthy nodes. It
+# permits the controllers to create and delete pods in the namespace.
+minGpusPerNode: 0
 # -- Path of the training script in the pods, such as /opt/Megatron-LM/pretrain_gpt.py.
 script: ""
 # -- Arguments of the script, as a list or as one string, which is split as a shell would split it.
@@ -67,6 +70,9 @@ runDirectory:
 controller:
   # -- Number of controllers. One is the leader, and the others are standbys.
   replicas: 2
+  # -- Let the controllers create Events, and list pods to explain why one is Pending. Turn it off if
+  # you may not create a Role.
+  apiAccess: true
   # -- Resources of each controller pod.
   resources:
     requests: {cpu: "1", memory: 1Gi}

@@ -29,7 +29,7 @@ from everstep.elastic.run_files.run_dir import (
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
-from everstep.trainer.launch.preflight import Start, missing
+from everstep.trainer.launch.preflight import Start, count_accelerators, missing
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import (
     NotResumable,
@@ -39,6 +39,7 @@ from everstep.trainer.launch.resume import (
 )
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.process.accelerators import absent_gpus
 from everstep.trainer.weights.hf_files import download_initial
 
 
@@ -73,6 +74,8 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     if problems:
         raise RunRefused("\n".join(problems))
     run = replace(run, shape=start.shaped(run.shape))
+    if role.nodes:
+        run = replace(run, absent_gpus=absent_gpus(config.cluster, count_accelerators()))
     run = _as_launched(run, role) if role.is_launched else _resumed(run, config, start)
     return Prepared(config, run, start)
 

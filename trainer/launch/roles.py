@@ -25,7 +25,7 @@ from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.read_job import with_faults
 from everstep.trainer.launch.shared_job import for_agent, for_controller
-from everstep.trainer.views.job_output import shown_node
+from everstep.trainer.views.job_output import shown_leader, shown_node
 
 NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
 """The environment variables that may contain the number of an agent's node."""
@@ -44,6 +44,7 @@ def run_controller(
 ) -> Finish | None:
     """Run a controller, and return how the job ended, or None if the controller was stopped
     first."""
+    from everstep.elastic.launch.kube_pods import AgentPods
     from everstep.elastic.launch.serve import serve_controller
 
     is_launched = _end_with_parent()
@@ -57,7 +58,13 @@ def run_controller(
     role = Role(has_controller=True, is_launched=is_launched)
     run = prepare(config, faults, run_dir, role).run
     own = name or f"{socket.gethostname()}-{os.getpid()}"
-    ended = asyncio.run(serve_controller(run, config.store, own, notify, lingers=lingers))
+    pods = AgentPods.find(config.kubernetes, os.environ)
+    # A launcher shows the journal itself.
+    shown = nullcontext(lambda _: None) if is_launched else shown_leader(config, own, pods, notify)
+    with shown as listener:
+        ended = asyncio.run(
+            serve_controller(run, config.store, own, notify, listener, pods, lingers=lingers)
+        )
     return ended if isinstance(ended, Finish) else None
 
 

@@ -11,11 +11,18 @@ from everstep.elastic.config.cluster import ClusterConfig
 from everstep.health.events import DeviceId
 
 
+def absent_gpus(cluster: ClusterConfig, present: int | None) -> int:
+    """Return how many of its devices a node does without, if its host has `present` GPUs."""
+    if not present or cluster.share_gpus or cluster.start_timeout_seconds is None:
+        return 0
+    return max(0, cluster.devices_per_node - present)
+
+
 def accelerator_of(device: DeviceId, cluster: ClusterConfig, present: int) -> int | None:
     """Return a device's index among the `present` GPUs of its host, or None for the CPU.
 
-    Raises ValueError if the host has GPUs, but too few for one node, and workers may not share
-    them.
+    Raises ValueError if the host has GPUs, but too few for one node, unless workers may share them
+    or the job may start with fewer.
     """
     if present == 0:
         return None
@@ -23,8 +30,11 @@ def accelerator_of(device: DeviceId, cluster: ClusterConfig, present: int) -> in
         return (device.node * cluster.devices_per_node + device.index) % present
     if present >= cluster.devices_per_node:
         return device.index
+    if absent_gpus(cluster, present) and device.index < present:
+        return device.index
     raise ValueError(
         f"This host has {present} GPUs, but cluster.devices_per_node is "
-        f"{cluster.devices_per_node}. Lower that setting, or set CUDA_VISIBLE_DEVICES to an empty "
+        f"{cluster.devices_per_node}. Lower that setting, set cluster.start_timeout_seconds to "
+        "train without the missing GPUs, or set CUDA_VISIBLE_DEVICES to an empty "
         "string to run on CPUs."
     )

@@ -1,5 +1,5 @@
-"""The output of launchers and agents: the job's progress and, on Megatron's loop, the ranks'
-logs."""
+"""The output of launchers, controllers and agents: the job's progress and, on Megatron's loop, the
+ranks' logs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+from everstep.elastic.launch.announcements import announced
+from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry
+from everstep.elastic.protocol.journal.job import FinishEntry, TookOverEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
+from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, write_lines
 from everstep.trainer.config.run import RunConfig
@@ -40,6 +46,32 @@ def shown_job(
     ):
         if config.on_megatron_loop:
             held.enter_context(passed_on(WorkerLogs(logs, nodes), write))
+        yield listener
+
+
+@contextmanager
+def shown_leader(
+    config: RunConfig, name: str, pods: AgentPods | None, notify: Callable[[str], None]
+) -> Iterator[Listener]:
+    """Yield the listener that shows the journal while the controller `name` leads."""
+    from everstep.trainer.views.live import RESTARTS, describe
+
+    loop = RESTARTS if config.megatron.why_no_hooks else config.script.loop
+
+    def line(entry: JournalEntry) -> str | None:
+        # Unlike a launcher's output, this has no steps, and its reader may not know the hosts.
+        match entry:
+            case ResumedEntry():
+                return f"Generation {entry.generation} is training, from step {entry.step} on."
+            case FailureEntry(host=str(host)):
+                return f"{describe(entry, loop)} Its host is {host}."
+            case TookOverEntry():
+                return f"{name} is now the leading controller."
+            case FinishEntry():
+                return f"The job has ended ({entry.outcome}): {entry.reason}"
+        return describe(entry, loop)
+
+    with announced(line, notify, name, pods) as listener:
         yield listener
 
 

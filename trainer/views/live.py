@@ -494,6 +494,8 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             workers = counted(entry.workers, "worker")
             level = f".\n{found.protection}" if (found := Obstacles.at(entry)) else ""
             return f"Starting {workers}. Importing torch takes a few seconds{level}"
+        case WorkersReadyEntry() if entry.absent and not entry.ready:
+            return f"WARNING: node{entry.node} has no GPU for {', '.join(entry.absent)}"
         case RecoveryCheckedEntry():
             is_bad = entry.outcome in (
                 Outcome.MISMATCH,

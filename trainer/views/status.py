@@ -23,7 +23,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.health.formatting import counted, duration
+from everstep.health.formatting import counted, duration, gist
 from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     delays_of,
@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from everstep.trainer.config.run import RunConfig
 
 WATCH_SECONDS = 2.0
+SHOWN_GPUS = 32
 EXIT_CODES = {
     Condition.STEPPING: 0,
     Condition.COMPLETED: 0,
@@ -216,6 +217,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     if sizes := Counter(status.nvlink_domains.values()):
         alike = Counter(sizes.values()).most_common()
         yield "NVLink domains", ", ".join(f"{n} of {counted(size, 'node')}" for size, n in alike)
+    yield from (("lost GPU", text) for text in _lost_gpus(status, now))
     for trouble in status.pods:
         yield "pod", trouble
     for gpu in status.quarantined:
@@ -250,3 +252,12 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "failure", line + (f" (host {failure['host']})" if "host" in failure else "")
     for failure in status.failures[-1:]:
         yield from (("", f"> {line}") for line in failure.get("log", ()))
+
+
+def _lost_gpus(status: JobStatus, now: float) -> Iterator[str]:
+    for gpu in status.lost_gpus[:SHOWN_GPUS]:
+        where = (f" on {gpu.host}" if gpu.host else "") + (f" ({gpu.uuid})" if gpu.uuid else "")
+        when = f", {duration(max(0.0, now - gpu.since))} ago" if gpu.since else ""
+        yield f"{gpu.device}{where}{when}: {gist(gpu.reason)}"
+    if more := status.lost_gpus[SHOWN_GPUS:]:
+        yield f"and {len(more)} more, which --json lists"

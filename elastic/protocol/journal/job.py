@@ -72,6 +72,8 @@ class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_re
     """The node's host name, or the name of its Kubernetes node."""
     gpus: Mapping[str, str] | UnsetType = UNSET
     """The UUIDs of the node's GPUs, except for those that an earlier entry has."""
+    absent: Sequence[str] | UnsetType = UNSET
+    """The devices for which the node had no GPU when its agent started."""
 
 
 class NvlinkDomainEntry(JournalEntry, frozen=True, kw_only=True, tag="nvlink_domain"):

@@ -161,6 +161,8 @@ class AgentRecord(msgspec.Struct, frozen=True, tag="AgentRecord", array_like=Tru
     """The name of the node's NVLink domain, if that may include other nodes."""
     gpus: tuple[tuple[DeviceId, str], ...] = ()
     """The UUIDs of the node's GPUs, as far as their workers have reported them."""
+    absent: tuple[DeviceId, ...] = ()
+    """The node's devices for which its host has no GPU. They are not among `devices`."""
 
 
 class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):

@@ -14,7 +14,7 @@ spec:
   serviceAccountName: {{ include "everstep.name" . }}-controller
   # The leader stays for as long as nodes drain, in order to save the job.
   terminationGracePeriodSeconds: {{ include "everstep.graceSeconds" . }}
-  automountServiceAccountToken: {{ include "everstep.watches" . | default "false" }}
+  automountServiceAccountToken: {{ include "everstep.hasApiAccess" . | default "false" }}
   {{- include "everstep.podSecurity" . | nindent 2 }}
   {{- include "everstep.pullSecrets" . | nindent 2 }}
   {{- with .Values.controller.priorityClassName }}
@@ -42,6 +42,9 @@ spec:
         - name: POD_NAME
           valueFrom:
             fieldRef: {fieldPath: metadata.name}
+        {{- if include "everstep.hasApiAccess" . }}
+        {{- include "everstep.agentPodVariables" . | nindent 8 }}
+        {{- end }}
         {{- include "everstep.environment" . | nindent 8 }}
       ports:
         - {name: metrics, containerPort: 9400, protocol: TCP}

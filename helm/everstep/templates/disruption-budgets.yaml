@@ -22,4 +22,9 @@ spec:
   {{- end }}
   selector:
     matchLabels: {{- include "everstep.selector" (list $ $component) | nindent 6 }}
+    {{- if and (eq $component "agent") $.Values.minGpusPerNode }}
+    # A budget blocks all evictions if it selects a pod that belongs to no workload.
+    matchExpressions:
+      - {key: everstep/fallback-gpus, operator: DoesNotExist}
+    {{- end }}
 {{- end }}

@@ -1,6 +1,6 @@
-{{- if include "everstep.watches" . }}
 {{- $name := include "everstep.name" . -}}
 {{- $labels := include "everstep.labels" (list . "controller") -}}
+{{- if include "everstep.watches" . }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -18,6 +18,8 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Namespace }}-{{ $name }}-controller}
 subjects:
   - {kind: ServiceAccount, name: {{ $name }}-controller, namespace: {{ .Release.Namespace }}}
+{{- end }}
+{{- if include "everstep.hasApiAccess" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -25,7 +27,9 @@ metadata:
   name: {{ $name }}-controller
   labels: {{- $labels | nindent 4 }}
 rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list{{ if dig "kubernetes" "replace_lost_pods_after_seconds" 0 .Values.job }}, delete{{ end }}]}
+  {{- $deletes := or .Values.minGpusPerNode (dig "kubernetes" "replace_lost_pods_after_seconds" 0 .Values.job) }}
+  - {apiGroups: [""], resources: [pods], verbs: [list{{ if $deletes }}, delete{{ end }}{{ if .Values.minGpusPerNode }}, create{{ end }}]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

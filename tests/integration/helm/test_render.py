@@ -110,11 +110,8 @@ def test_each_pod_is_restricted(workload: str) -> None:
             assert whole["runAsNonRoot"] and whole["runAsUser"] == 10001
             assert whole["seccompProfile"] == {"type": "RuntimeDefault"}
             assert not spec.get("hostNetwork")
-            watches = (
-                "kubernetes" in values.get("job", {})
-                and spec["containers"][0]["name"] == "controller"
-            )
-            assert spec["automountServiceAccountToken"] is watches
+            is_controller = spec["containers"][0]["name"] == "controller"
+            assert spec["automountServiceAccountToken"] is is_controller
             volumes = {each["name"]: each for each in spec["volumes"]} if "volumes" in spec else {}
             assert not any("hostPath" in each for each in volumes.values())
             for container in spec["containers"]:

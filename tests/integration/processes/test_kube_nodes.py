@@ -11,6 +11,7 @@ import pytest
 from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.controller.events import DomainLabels, PodTrouble
 from everstep.elastic.launch.kube_nodes import KubeNodes, drain_requests
+from everstep.elastic.launch.kube_pods import AgentPods, Checked
 from everstep.elastic.protocol.keys import decode, encode, key_of, leader_key
 from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, DrainSource
 from everstep.elastic.store.memory import MemoryStore
@@ -67,7 +68,7 @@ def test_the_leading_controller_asks_for_the_node_and_takes_that_back(
 
     monkeypatch.setattr(kubernetes, "KubeNodeWatch", Watch)
     known = {0: "ImagePullBackOff", 1: "OOMKilled"}
-    monkeypatch.setattr(kubernetes, "pod_troubles", lambda namespace, selector: known)
+    monkeypatch.setattr(AgentPods, "check", lambda _: Checked(known, False, False))
 
     async def lead() -> None:
         store = MemoryStore()
@@ -83,7 +84,9 @@ def test_the_leading_controller_asks_for_the_node_and_takes_that_back(
         settings = KubernetesConfig(watch=True, pods="app=x")
         troubles: asyncio.Queue[PodTrouble | DomainLabels] = asyncio.Queue()
         tell_trouble = troubles.put_nowait
-        kube_nodes = KubeNodes(store, "job", "us", 2, settings, tell_trouble, pytest.fail)
+        kube_nodes = KubeNodes(
+            store, "job", "us", 2, settings, tell_trouble, pytest.fail, AgentPods.find(settings, {})
+        )
         async with kube_nodes.followed():
             await store.put(leader_key("job"), b"others")
             assert started.empty()

@@ -291,3 +291,16 @@ def test_status_and_report_after_a_rollback_that_a_failure_interrupts(tmp_path: 
         assert text in shown
         assert text in page
     assert "<title>spike in iteration 7</title>" in page
+
+
+def test_gpu_is_listed_as_lost_until_it_has_a_new_worker() -> None:
+    def lost_after(*ready: str, **more: Any) -> list[tuple[str, str]]:
+        entry = {"event": "workers_ready", "at": 108.0, "node": 1, "ready": ready, **more}
+        return [(gpu.device, gpu.reason) for gpu in status_of([*LOST, entry], [], 109.0).lost_gpus]
+
+    assert lost_after("node1/0#1") == lost_after("node1/2#1") == [("node1/2", "killed")]
+    assert lost_after("node1/2#2") == []
+    # A new pod numbers its remaining GPUs from 0.
+    assert lost_after("node1/2#9", absent=["node1/3"]) == [
+        ("node1/3", "the node started without it")
+    ]

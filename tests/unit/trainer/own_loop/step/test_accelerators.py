@@ -4,7 +4,7 @@ import pytest
 
 from everstep.elastic.config.cluster import ClusterConfig
 from everstep.health.events import DeviceId
-from everstep.trainer.process.accelerators import accelerator_of
+from everstep.trainer.process.accelerators import absent_gpus, accelerator_of
 
 CLUSTER = ClusterConfig(nodes=2, devices_per_node=4)
 DEVICES = [DeviceId(node, index) for node in range(2) for index in range(4)]
@@ -28,3 +28,11 @@ def test_a_host_without_any_computes_on_cpus() -> None:
 def test_too_few_are_an_error_that_says_what_to_do() -> None:
     with pytest.raises(ValueError, match=r"has 3 GPUs.*devices_per_node is 4\. Lower that"):
         accelerator_of(DeviceId(0, 0), CLUSTER, 3)
+
+
+def test_job_with_start_timeout_accepts_host_with_fewer_gpus() -> None:
+    cluster = ClusterConfig(nodes=2, devices_per_node=8, start_timeout_seconds=60)
+    assert [absent_gpus(cluster, present) for present in (None, 0, 7, 8, 16)] == [0, 0, 1, 0, 0]
+    assert accelerator_of(DeviceId(1, 6), cluster, 7) == 6
+    with pytest.raises(ValueError, match="has 7 GPUs"):
+        accelerator_of(DeviceId(1, 7), cluster, 7)

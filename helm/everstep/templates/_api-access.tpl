@@ -1,0 +1,30 @@
+{{/* Whether controllers use the API server. With --reuse-values, apiAccess may be absent. */}}
+{{- define "everstep.hasApiAccess" -}}
+{{- if dig "apiAccess" true .Values.controller -}}
+true
+{{- else if or .Values.minGpusPerNode (include "everstep.watches" .) -}}
+{{- fail "minGpusPerNode and job.kubernetes.watch need the API server. Remove them, or set controller.apiAccess to true." -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Tells controllers which pods the agents have. Unlike job.yaml, this may change while the job runs. */}}
+{{- define "everstep.agentPodVariables" -}}
+- name: EVERSTEP_KUBE_NAMESPACE
+  value: {{ .Release.Namespace | quote }}
+- name: EVERSTEP_KUBE_PODS
+  value: {{ include "everstep.selector" (list . "agent") | replace ": " "=" | replace "\n" "," }}
+{{- with .Values.agent.deviceResource }}
+- name: EVERSTEP_KUBE_GPU_RESOURCE
+  value: {{ . }}
+{{- end }}
+{{- with .Values.minGpusPerNode }}
+{{- $all := include "everstep.gpusPerNode" $ | int }}
+{{- if or (lt (int .) 0) (ge (int .) $all) }}
+{{- fail (printf "minGpusPerNode is %v, but must be at least 1 and less than the %d GPUs of a node. Change it, or set it to 0." . $all) }}
+{{- else if not $.Values.agent.deviceResource }}
+{{- fail "minGpusPerNode lowers a pod's request for agent.deviceResource, which is empty. Remove minGpusPerNode." }}
+{{- end }}
+- name: EVERSTEP_KUBE_MIN_GPUS
+  value: {{ int . | quote }}
+{{- end }}
+{{- end -}}
