@@ -4,6 +4,10 @@ Job run1 runs on 130 nodes with 8 GPUs each.
 To see the job's status:
   kubectl -n prod exec deploy/run1-controller -- everstep status /var/lib/everstep/run
 
+To follow failures, plans and recoveries:
+  kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
+  kubectl -n prod get events --watch --field-selector source=everstep
+
 All processes of a job must run the same configuration. To change it, stop the job with a checkpoint,
 upgrade the release, and restart the agent pods. The job then resumes from that checkpoint:
   kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
@@ -215,7 +219,7 @@ spec:
       serviceAccountName: run1-controller
       # The leader stays for as long as nodes drain, in order to save the job.
       terminationGracePeriodSeconds: 55
-      automountServiceAccountToken: false
+      automountServiceAccountToken: true
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -245,6 +249,12 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            - name: EVERSTEP_KUBE_NAMESPACE
+              value: "prod"
+            - name: EVERSTEP_KUBE_PODS
+              value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+            - name: EVERSTEP_KUBE_GPU_RESOURCE
+              value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
@@ -492,7 +502,36 @@ spec:
     - ports:
         - {port: metrics, protocol: TCP}
 # rights.yaml
-
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: run1-controller
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: controller
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
+  - {apiGroups: [""], resources: [events], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: run1-controller
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: controller
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-controller}
+subjects:
+  - {kind: ServiceAccount, name: run1-controller, namespace: prod}
 # run-claim.yaml
 apiVersion: v1
 kind: PersistentVolumeClaim
