@@ -101,7 +101,10 @@ class Updates(ABC):
         if request.id in self._known:
             return []
         self._known.add(request.id)
-        asked = UpdateRequestedEntry(**asdict(request))
+        fields = asdict(request)
+        if problem := fields.pop("problem"):
+            return [UpdateRefusedEntry(id=request.id, reason=problem)]
+        asked = UpdateRequestedEntry(**fields)
         if self.request or self._trial:
             reason = "another update is in progress; try again when it has ended"
             return [asked, UpdateRefusedEntry(id=request.id, reason=reason)]

@@ -96,6 +96,8 @@ class RunSpec:
     """What limits the level of protection on Megatron's loop, for the journal."""
     absent_gpus: int = 0
     """How many GPUs this host has fewer than cluster.devices_per_node."""
+    file: bytes = b""
+    """With --join, the settings of the job file (`elastic.launch.joining`)."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:

@@ -21,7 +21,7 @@ from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, OtherJob
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.keys import folder_key, key_of, settings_key
+from everstep.elastic.protocol.keys import file_key, folder_key, key_of, settings_key
 from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import AlreadyExists, Store
@@ -48,6 +48,8 @@ async def check_settings(store: Store, run: RunSpec) -> None:
             "process. Start all processes with the same job file and data, or give this job "
             f"another name. {IF_WRONG}.\n" + "\n".join(lines)
         )
+    if run.file:
+        await _first(store, file_key(run.job), run.file.decode())
 
 
 async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:

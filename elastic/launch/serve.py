@@ -33,6 +33,7 @@ from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.job_end import cancel
+from everstep.elastic.launch.joining import until_resumed
 from everstep.elastic.launch.kube_nodes import KubeNodes
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.metrics import ProcessMetrics
@@ -136,7 +137,13 @@ async def serve_controller(
                 await until_drained(store, run.job)
 
         async with metrics.served(clock.now, lambda: candidate.leads, store=store):
-            return await _run_until_signal(take_part(), metrics, notify if lingers else None, leave)
+            return await _run_until_signal(
+                take_part(),
+                metrics,
+                notify if lingers else None,
+                leave,
+                until_resumed(store, run.job),
+            )
 
 
 def collect_garbage_rarely() -> None:
@@ -173,7 +180,9 @@ async def serve_agent(
             agent.drain()
             await asyncio.Future()  # The agent exits on its own once it has drained.
 
-        return await _run_until_signal(agent.run(), metrics, notify if lingers else None, leave)
+        return await _run_until_signal(
+            agent.run(), metrics, notify if lingers else None, leave, until_resumed(store, run.job)
+        )
 
 
 @asynccontextmanager
@@ -241,16 +250,18 @@ async def _run_until_signal(
     metrics: ProcessMetrics,
     linger: Notify | None,
     leave: Callable[[], Coroutine[Any, Any, None]],
+    resumed: Coroutine[Any, Any, None],
 ) -> Result | EndedBySignal:
     """Run `work`, and return its result or the signal that stopped it.
 
     The first signal cancels the work once `leave` returns, and a second signal cancels it
     immediately. If `linger` is given, it is called with a notice when the work is done, and the
-    function then waits for a signal before it returns.
+    function then waits for a signal, or until the job is `resumed` and needs a new process.
     """
     received: asyncio.Queue[str] = asyncio.Queue()
     on_stop_signals(StopSignals(received.put_nowait))
     working, first = asyncio.create_task(work), asyncio.create_task(received.get())
+    resuming = asyncio.create_task(resumed)
     later: list[asyncio.Task[Any]] = []
     try:
         await asyncio.wait([working, first], return_when=asyncio.FIRST_COMPLETED)
@@ -262,7 +273,7 @@ async def _run_until_signal(
         metrics.job_is_over = True
         if linger is not None:
             linger("The job is over. Because of --linger, this process stays until SIGTERM.")
-            await first
+            await asyncio.wait([first, resuming], return_when=asyncio.FIRST_COMPLETED)
         return result
     finally:
-        await cancel(working, first, *later)
+        await cancel(working, first, resuming, *later)

@@ -144,6 +144,21 @@ def settings_key(job: str) -> str:
     return f"{job_prefix(job)}settings"
 
 
+def file_key(job: str) -> str:
+    """Return the key of the job file that the job started with (`elastic.launch.joining`)."""
+    return f"{job_prefix(job)}file/started"
+
+
+def applied_file_key(job: str) -> str:
+    """Return the key of the last job file that `everstep upgrade` has applied."""
+    return f"{job_prefix(job)}file/applied"
+
+
+def resumed_key(job: str) -> str:
+    """Return the key that tells idle processes that their job resumes without them."""
+    return f"{job_prefix(job)}resumed"
+
+
 def protocol_key(job: str) -> str:
     """Return the key of the job's protocol version (`elastic.launch.upgrade`)."""
     return f"{job_prefix(job)}protocol"

@@ -47,6 +47,8 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_
     keeps_code: bool = False
     """Whether the job keeps its code. Otherwise it loads the current files from disk."""
     is_dry_run: bool = False
+    problem: str = ""
+    """Why the sender has refused the change. The job only records that, for its status and log."""
 
 
 class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=True):

@@ -59,6 +59,9 @@ from everstep.elastic.protocol.journal.requests import (
     ScaleRequestedEntry,
     ScaleRevertedEntry,
     UpdateAppliedEntry,
+    UpdateRefusedEntry,
+    UpdateRevertedEntry,
+    UpdateSkippedEntry,
 )
 from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
@@ -194,6 +197,8 @@ class JobStats:
     """What the latest recovery on Megatron's loop has kept."""
     warm_ups: dict[str, SpareWarmedEntry] = field(default_factory=dict)
     """The outcome of each idle worker's warm-up."""
+    update_problem: str | None = None
+    """Why the latest update was refused or reverted, if it was."""
     updated: Mapping[str, Any] = field(default_factory=dict)
     """The settings that `everstep update` has changed, by their dotted names."""
     replicas: int | None = None
@@ -319,7 +324,13 @@ class JobStats:
             case ScriptErrorEntry():
                 self.script_error = entry
             case UpdateAppliedEntry():
-                self.updated = entry.settings
+                self.updated, self.update_problem = entry.settings, None
+            case UpdateSkippedEntry():
+                self.update_problem = None
+            case UpdateRefusedEntry():
+                self.update_problem = f"refused: {entry.reason}"
+            case UpdateRevertedEntry():
+                self.update_problem = f"reverted: {entry.reason}"
             case ScaleRequestedEntry() | ScaleRevertedEntry():
                 self.asked = entry if entry.wanted else None
             case DrainedEntry():
@@ -385,7 +396,7 @@ class JobStats:
         else:
             self.updated = (entry.update or {}).get("settings", {})
             reason = "The job was restarted."
-        self.loop = entry.loop or "everstep"
+        self.loop, self.update_problem = entry.loop or "everstep", None
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
         self.obstacles, self.checks = Obstacles.at(entry), {}
         self.workers = entry.workers or self.workers

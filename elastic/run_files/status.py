@@ -139,6 +139,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     skipped_batches: tuple[tuple[int, int], ...] = ()
     """The first and the last batch of each range that the job has skipped, counted from 0."""
     lost_gpus: tuple[LostGpu, ...] = ()
+    update_problem: str | None = None
+    """Why the latest update was refused or reverted, if it was."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -213,6 +215,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         replicas=stats.replicas,
         wanted_replicas=stats.asked.wanted if stats.asked else None,
         wanted_reason=stats.asked.reason if stats.asked else None,
+        update_problem=stats.update_problem,
         failed_saves=failed.failures if failed else 0,
         save_error=failed.reason if failed else None,
         protection=stats.protection,

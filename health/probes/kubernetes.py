@@ -258,6 +258,35 @@ def delete_pods(namespace: str, selector: str | None, kube_node: str) -> Iterato
                 yield name
 
 
+def pod_images(namespace: str, selector: str) -> dict[str, str]:
+    """Return the image of each selected pod that is not terminating. Raises Unreachable."""
+    with _asking(f"list pods in {namespace}"):
+        listed = partial(_connected().list_namespaced_pod, namespace, label_selector=selector)
+        return {
+            pod["metadata"]["name"]: _image_of(pod["spec"]["containers"])
+            for page in _pages(listed, _Page[dict[str, Any]])
+            for pod in page.items
+            if "deletionTimestamp" not in pod["metadata"]
+        }
+
+
+def _image_of(containers: list[dict[str, Any]]) -> str:
+    # Admission webhooks rewrite images, so the chart repeats the name in a variable.
+    variables = {it["name"]: it.get("value") for each in containers for it in each.get("env", ())}
+    return str(variables.get("EVERSTEP_IMAGE") or containers[0]["image"])
+
+
+def replace_pods(namespace: str, selector: str) -> None:
+    """Delete the selected pods gracefully, so that new ones are created. Raises Unreachable."""
+    with _asking(f"deletecollection pods in {namespace}"):
+        _connected().delete_collection_namespaced_pod(
+            namespace,
+            label_selector=selector,
+            _preload_content=False,
+            _request_timeout=WATCH_SECONDS,
+        )
+
+
 def _pages(ask: Callable[..., Any], kind: type[_Page[Listed]]) -> Iterator[_Page[Listed]]:
     """Yield all pages of the objects that `ask` lists."""
     following = ""

@@ -34,6 +34,15 @@ Linger = Annotated[
         "restart exited processes.",
     ),
 ]
+Join = Annotated[
+    bool,
+    typer.Option(
+        "--join",
+        envvar="EVERSTEP_JOIN",
+        help="Join a running job with its own settings, even if the job file has changed, and "
+        "resume a job that saved when its processes were ended. Give this to all of them.",
+    ),
+]
 
 
 def controller(
@@ -51,6 +60,7 @@ def controller(
         ),
     ] = None,
     linger: Linger = False,
+    join: Join = False,
     new_stage: NewStage = False,
 ) -> None:
     """Run a controller, which coordinates a multi-node job and its recovery from failures.
@@ -62,12 +72,12 @@ def controller(
     When the job ends, the exit code is that of `everstep run`. A controller that is stopped earlier
     exits with 0.
     """
-    from everstep.trainer.config.short_job import load_as_written
+    from everstep.trainer.launch.job_file import JobFile
     from everstep.trainer.launch.roles import run_controller
 
     with refusing(ValueError, RuntimeError, OSError):
-        written = load_as_written(config, with_new_stage(overrides, new_stage))
-        finish = run_controller(written, faults, run_dir, name, typer.echo, lingers=linger)
+        file = JobFile.read(config, with_new_stage(overrides, new_stage))
+        finish = run_controller(file, faults, run_dir, name, typer.echo, lingers=linger, joins=join)
     if finish is not None:
         typer.echo(outcome_line(finish.outcome, finish.reason))
         raise typer.Exit(ExitCode.of(finish.outcome))
@@ -112,6 +122,7 @@ def agent(
         ),
     ] = None,
     linger: Linger = False,
+    join: Join = False,
     drained_exit_code: Annotated[
         int,
         typer.Option(
@@ -141,7 +152,7 @@ def agent(
     import socket
 
     from everstep.elastic.agent.events import Departure
-    from everstep.trainer.config.short_job import load_as_written
+    from everstep.trainer.launch.job_file import JobFile
     from everstep.trainer.launch.roles import node_number, run_agent
 
     run_dir = run_dir or Path("runs", config.stem)
@@ -165,9 +176,11 @@ def agent(
         read = partial(read_job, config, overrides, faults, allocation, use)
         raise typer.Exit(run_node(allocation, read, run_dir))
     with refusing(ValueError, RuntimeError, OSError):
-        written = load_as_written(config, overrides)
+        file = JobFile.read(config, overrides)
         number = node_number(node, os.environ, socket.gethostname())
-        departure = run_agent(written, faults, run_dir, number, host, typer.echo, lingers=linger)
+        departure = run_agent(
+            file, faults, run_dir, number, host, typer.echo, lingers=linger, joins=join
+        )
     typer.echo(f"node{number} left because {departure or 'it was asked to end at once'}.")
     codes: dict[Departure | None, int] = {
         Departure.JOB_OVER: ExitCode.COMPLETED,

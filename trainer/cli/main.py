@@ -42,6 +42,7 @@ from everstep.trainer.cli.scale import scale
 from everstep.trainer.cli.simulate import simulate
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.update import update
+from everstep.trainer.cli.upgrade import upgrade
 from everstep.trainer.cli.verify import verify
 from everstep.trainer.cli.weights import export, sample
 from everstep.trainer.launch.exit_codes import ExitCode
@@ -305,6 +306,7 @@ for command in (
     hosts.stop,
     hosts.drain,
     update,
+    upgrade,
     scale,
     rollback,
     profile,

@@ -31,6 +31,7 @@ GROUPS: Final = {
         "slurm": "Print a Slurm batch script that survives lost nodes.",
         "agent": "Run one node of a multi-node job.",
         "controller": "Run a controller, which coordinates a job's recoveries.",
+        "upgrade": "Apply new values to a job. The Helm chart runs it.",
         "health": "Test this host's GPUs, and list bad nodes.",
     },
     "Prepare for failures": {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from pathlib import Path
 from typing import Annotated
 from uuid import uuid4
@@ -10,7 +9,6 @@ from uuid import uuid4
 import typer
 
 from everstep.trainer.cli.options import refusing
-from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def update(
@@ -75,55 +73,13 @@ def update(
     The exit code is 0 if the update was applied or changed nothing, 2 if it was refused, and 4 if
     the job reverted it or ended first.
     """
-    from everstep.elastic.protocol.journal.entry import JournalEntry
-    from everstep.elastic.protocol.journal.requests import (
-        UpdateAppliedEntry,
-        UpdateCheckedEntry,
-        UpdateRefusedEntry,
-        UpdateRevertedEntry,
-        UpdateSkippedEntry,
-    )
     from everstep.elastic.protocol.updates import UpdateRequested
     from everstep.trainer.operations.running_job import RunningJob
-    from everstep.trainer.views.update_text import sentence_of
+    from everstep.trainer.operations.update import update_job
 
     id, settings = uuid4().hex[:8], tuple(overrides or ())
-    codes: list[ExitCode] = []
-    code_of: dict[type, ExitCode] = {
-        UpdateAppliedEntry: ExitCode.COMPLETED,
-        UpdateSkippedEntry: ExitCode.COMPLETED,
-        UpdateRefusedEntry: ExitCode.REFUSED,
-        UpdateRevertedEntry: ExitCode.FAILED,
-    }
-
-    def show(entry: object) -> None:
-        if not isinstance(entry, JournalEntry) or getattr(entry, "id", None) != id:
-            return
-        if sentence := sentence_of(entry):
-            code = code_of.get(type(entry))
-            typer.echo(sentence, err=bool(code))
-            if isinstance(entry, UpdateCheckedEntry) and not dry_run:
-                does = "restart with" if job.loop.restarts_ranks else "switch to"
-                typer.echo(
-                    f"The ranks will {does} the update after their current step, and test it."
-                )
-            if code is not None:
-                codes.append(code)
-
     with refusing(ValueError, OSError):
         job = RunningJob(run_dir)
         request = UpdateRequested(id, tuple(arguments or ()), replace, settings, keep_code, dry_run)
-        request = job.loop.checked_update(request, file, run_dir)
-        job.listener = show
-        job.request(request)
-    try:
-        job.wait(lambda: codes, math.inf)
-    except KeyboardInterrupt:
-        typer.echo(
-            f"The job continues with update {request.id}, and records the result in its journal.",
-            err=True,
-        )
-        raise typer.Exit(ExitCode.INTERRUPTED) from None
-    if not codes:
-        typer.echo(f"The job ended ({job.stats.condition}) without the update.", err=True)
-    raise typer.Exit(codes[0] if codes else ExitCode.FAILED)
+        code = update_job(job, job.loop.checked_update(request, file, run_dir))
+    raise typer.Exit(code)

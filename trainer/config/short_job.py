@@ -27,7 +27,7 @@ from everstep.trainer.config.file import (
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, ScriptConfig, job_name
 
-_OF_THIS_HOST: Final = ("store", "metrics", "kubernetes")
+OF_THIS_HOST: Final = ("store", "metrics", "kubernetes")
 """The sections that may differ between the processes of a job."""
 
 
@@ -56,12 +56,12 @@ class ShortJob:
 
     def as_running(self, stored: dict[str, Any]) -> RunConfig:
         """Return a running job's `stored` settings for this host, even if the file has changed."""
-        own = {name: self.settings.get(name, {}) for name in _OF_THIS_HOST}
+        own = {name: self.settings.get(name, {}) for name in OF_THIS_HOST}
         return load_settings(stored | own, f"The running job {self.job}")
 
     def completed_by(self, stored: dict[str, Any]) -> RunConfig:
         """Return the file's settings, and a running job's for the rest. Raises ConfigError."""
-        shared = {name: value for name, value in stored.items() if name not in _OF_THIS_HOST}
+        shared = {name: value for name, value in stored.items() if name not in OF_THIS_HOST}
         source = f"{self.source} differs from the running job {self.job}, and"
         return load_settings(merged(shared, self.settings), source)
 

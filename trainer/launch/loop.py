@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.campaign import CampaignRules
@@ -17,6 +17,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.resume import Resumable
 
@@ -107,6 +108,10 @@ class Loop(ABC, Generic[Found]):
         self, request: UpdateRequested, file: Path | None, run_dir: Path
     ) -> UpdateRequested:
         """Return the request that `everstep update` sends, given its --file. Raises ValueError."""
+
+    @abstractmethod
+    def file_update(self, id: str, file: JobFile, changes: Mapping[str, Any]) -> UpdateRequested:
+        """Return the update for the `changes` of an edited job file. Raises ValueError."""
 
     @abstractmethod
     def rollback_problem(self) -> str | None:

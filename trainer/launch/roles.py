@@ -8,19 +8,21 @@ import re
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from dataclasses import replace
 from pathlib import Path
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.controller.events import Finish
-from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.launch.signals import on_stop_signals, outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.run_files.output import STDOUT
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.job_code import join_stored_job
+from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.read_job import with_faults
@@ -34,13 +36,14 @@ KUBE_NODE = "EVERSTEP_KUBE_NODE"
 
 
 def run_controller(
-    written: RunConfig | ShortJob,
+    file: JobFile,
     faults_file: Path | None,
     run_dir: Path,
     name: str | None,
     notify: Callable[[str], None],
     *,
     lingers: bool = False,
+    joins: bool = False,
 ) -> Finish | None:
     """Run a controller, and return how the job ended, or None if the controller was stopped
     first."""
@@ -49,6 +52,8 @@ def run_controller(
 
     is_launched = _end_with_parent()
     outlive_terminal()
+    started = file.as_started(notify) if joins else file
+    written = started.loaded()
     _check_endpoints(written, "controller")
     config = for_controller(written, notify) if isinstance(written, ShortJob) else written
     config, faults = with_faults(config, faults_file)
@@ -57,6 +62,7 @@ def run_controller(
         leave_signals_to_parent()
     role = Role(has_controller=True, is_launched=is_launched)
     run = prepare(config, faults, run_dir, role).run
+    run = replace(run, file=started.shared) if joins else run
     own = name or f"{socket.gethostname()}-{os.getpid()}"
     pods = AgentPods.find(config.kubernetes, os.environ)
     # A launcher shows the journal itself.
@@ -69,7 +75,7 @@ def run_controller(
 
 
 def run_agent(
-    written: RunConfig | ShortJob,
+    file: JobFile,
     faults_file: Path | None,
     run_dir: Path,
     node: int,
@@ -77,6 +83,7 @@ def run_agent(
     notify: Callable[[str], None],
     *,
     lingers: bool = False,
+    joins: bool = False,
 ) -> Departure | None:
     """Run a node's agent until the job is over or the node's work is handed over.
 
@@ -88,13 +95,20 @@ def run_agent(
 
     is_launched = _end_with_parent()
     outlive_terminal()
+    started = file.as_started(notify) if joins else file
+    written = started.loaded()
     _check_endpoints(written, "agent")
     config = for_agent(written, run_dir) if isinstance(written, ShortJob) else written
     config, faults = with_faults(config, faults_file)
+    if started is not file and node >= nodes_for(config.cluster, config.parallel):
+        notify(f"The running job has no node {node}, so this agent stays idle until SIGTERM.")
+        asyncio.run(_until_signal())
+        return None
     _check_node(config, node)
     join_stored_job(config, run_dir)
     role = Role(range(node, node + 1), host, is_launched=is_launched)
     run = prepare(config, faults, run_dir, role).run
+    run = replace(run, file=started.shared) if joins else run
     own = host or own_address(config.cluster.network, config.store.endpoints[0].rpartition(":")[0])
     # A wrong name must fail before the job's settings are stored.
     snapshot_hosts(own, config.cluster.network, config.cluster.snapshot_network)
@@ -167,6 +181,12 @@ def drain_node(config: RunConfig, node: int, reason: str) -> None:
             await request_drain(store, config.job, node, reason)
 
     asyncio.run(ask())
+
+
+async def _until_signal() -> None:
+    received = asyncio.Event()
+    on_stop_signals(lambda _number: received.set())
+    await received.wait()
 
 
 def _check_node(config: RunConfig, node: int) -> None:

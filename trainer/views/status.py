@@ -176,6 +176,8 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         stats = {"step": str(status.step)} | progress_rows(status.progress, status.loop)
         stats["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
         yield from (stats | delays_of(status.progress, status.slowest_nodes)).items()
+    if status.update_problem:
+        yield "last update", status.update_problem
     if status.replicas or status.wanted_replicas:
         size = status.replicas or len(status.degrees)
         yield "size", size_of(size, status.wanted_replicas, status.wanted_reason)

@@ -6,7 +6,8 @@
 metadata:
   labels: {{- include "everstep.labels" (list . "controller") | nindent 4 }}
   annotations:
-    checksum/job: {{ include "everstep.job" . | sha256sum }}
+    # Other changes reach the running job through the upgrade hook.
+    checksum/job: {{ pick (include "everstep.job" . | fromYaml) "store" "kubernetes" | toYaml | sha256sum }}
     {{- with .Values.pods.annotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

@@ -36,3 +36,25 @@
 {{- end -}}
 {{- end -}}
 {{- end -}}
+
+{{/* The pod that applies an upgrade. It is a controller's pod, without sidecars, which never exit. */}}
+{{- define "everstep.upgradePod" -}}
+{{- $pod := include "everstep.controllerPod" . | fromYaml -}}
+{{- $pods := printf "app.kubernetes.io/name=everstep,app.kubernetes.io/instance=%s,app.kubernetes.io/component" .Release.Name -}}
+{{- $args := list "--run-dir" (include "everstep.runDir" .) "--image=$(EVERSTEP_IMAGE)" (print "--namespace=" .Release.Namespace) -}}
+{{- $hasAccess := include "everstep.hasApiAccess" . | empty | not -}}
+{{- if $hasAccess }}{{ $args = append $args (printf "--controllers=%s=controller" $pods) }}{{ end -}}
+{{- if and $hasAccess (eq .Values.agent.workload "statefulset") }}{{ $args = append $args (printf "--agents=%s=agent" $pods) }}{{ end -}}
+{{- $container := dict "name" "upgrade" "command" (list "everstep" "upgrade" "/etc/everstep/job.yaml") "args" $args -}}
+{{- $container = merge $container (omit (first $pod.spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe") -}}
+{{- $spec := dict "containers" (list $container) "restartPolicy" "Never" "automountServiceAccountToken" $hasAccess "serviceAccountName" (printf "%s-upgrade" (include "everstep.name" .)) "terminationGracePeriodSeconds" 1 -}}
+{{- if not (include "everstep.isShared" .) -}}
+{{- /* Only the controller's node can mount the run directory. */ -}}
+{{- $controllers := dict "matchLabels" (include "everstep.selector" (list . "controller") | fromYaml) -}}
+{{- $beside := list (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $controllers) -}}
+{{- $_ := set $spec "affinity" (dict "podAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" $beside)) -}}
+{{- end -}}
+{{- $_ := set $pod "spec" (merge $spec (omit $pod.spec "topologySpreadConstraints")) -}}
+{{- $_ := set $pod.metadata.labels "app.kubernetes.io/component" "upgrade" -}}
+{{- toYaml $pod -}}
+{{- end -}}

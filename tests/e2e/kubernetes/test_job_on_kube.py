@@ -207,7 +207,6 @@ def test_a_job_is_changed_while_it_is_saved(job: Job) -> None:
     assert saved.condition == "saved" and saved.checkpoint == saved.step >= before.step
     longer = merged(job.values, {"job": {"train": {"steps": 2_000_000}}})
     job.cluster.helm("-n", NAMESPACE, "upgrade", "run1", CHART, values=longer)
-    job.kubectl("delete", "pod", "-l", "app.kubernetes.io/component=agent")
     job.goes_on()
     assert "steps: 2000000" in (job.run_dir / "config.yaml").read_text()
 

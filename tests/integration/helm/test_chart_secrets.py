@@ -37,7 +37,7 @@ def test_pods_get_the_password_from_a_secret_of_the_cluster(name: str) -> None:
         for variable in container.get("env", ())
         if "PASSWORD" in variable["name"]
     ]
-    assert len(given) == 3, "controllers, agents, and the test of the release"
+    assert len(given) == 4, "controllers, agents, the upgrade, and the test of the release"
     for variable in given:
         assert variable["valueFrom"] == {"secretKeyRef": {"name": "login", "key": "password"}}
         assert "value" not in variable

@@ -110,8 +110,8 @@ def test_each_pod_is_restricted(workload: str) -> None:
             assert whole["runAsNonRoot"] and whole["runAsUser"] == 10001
             assert whole["seccompProfile"] == {"type": "RuntimeDefault"}
             assert not spec.get("hostNetwork")
-            is_controller = spec["containers"][0]["name"] == "controller"
-            assert spec["automountServiceAccountToken"] is is_controller
+            uses_api = spec["containers"][0]["name"] in ("controller", "upgrade")
+            assert spec["automountServiceAccountToken"] is uses_api
             volumes = {each["name"]: each for each in spec["volumes"]} if "volumes" in spec else {}
             assert not any("hostPath" in each for each in volumes.values())
             for container in spec["containers"]:
@@ -149,7 +149,7 @@ def test_what_users_add_is_in_all_pods_of_everstep() -> None:
     added = {"env": [env], "volumes": [volume], "volumeMounts": [mount]}
     found = pods(objects(merged(CPU, {"pods": added})))
     ours = [each for each in found if each["containers"][0]["name"] != "etcd"]
-    assert len(ours) == 3
+    assert len(ours) == 4
     for spec in ours:
         (container,) = spec["containers"]
         assert env in container["env"] and mount in container["volumeMounts"]

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.schema import Fault
@@ -17,12 +18,14 @@ from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_code import unread_code
+from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.flags import job_code
 from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.resume import MegatronStart, look_at_save, start_problems
+from everstep.trainer.launch.megatron.update_file import update_of
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable
 from everstep.trainer.launch.run_spec import common_spec, for_workers
@@ -147,6 +150,10 @@ class MegatronLoop(Loop[MegatronStart]):
                 f"a job file. Give the new flags, as in `everstep update {run_dir} -- --lr 1e-4`."
             )
         return request
+
+    def file_update(self, id: str, file: JobFile, changes: Mapping[str, Any]) -> UpdateRequested:
+        """Replace the script's arguments, and keep its code."""
+        return update_of(id, file, changes, self.config)
 
     def rollback_problem(self) -> str | None:
         """Accept the command."""

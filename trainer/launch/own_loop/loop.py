@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -20,6 +21,7 @@ from everstep.elastic.planning.memory import (
 )
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.own_loop.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.own_loop.new_stage import as_asked, staged
@@ -32,7 +34,7 @@ from everstep.trainer.launch.own_loop.resume import (
     resume_errors,
 )
 from everstep.trainer.launch.own_loop.run_spec import run_spec
-from everstep.trainer.launch.own_loop.update_file import overrides_of
+from everstep.trainer.launch.own_loop.update_file import OF_THE_LAUNCH, overrides_of
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.script_job import use_checkout
 from everstep.trainer.model.metadata import model_metadata
@@ -139,6 +141,12 @@ class OwnLoop(Loop[OwnStart]):
             return request
         overrides = overrides_of(file, request.overrides, self.config)
         return msgspec.structs.replace(request, overrides=overrides, replaces_all=True)
+
+    def file_update(self, id: str, file: JobFile, changes: Mapping[str, Any]) -> UpdateRequested:
+        """Follow the file like `everstep update --file`, but ignore none of its sections."""
+        file.refuse_any([name for name in changes if name.partition(".")[0] in OF_THE_LAUNCH])
+        overrides = overrides_of(file.path, (), self.config)
+        return UpdateRequested(id, replaces_all=True, overrides=overrides, is_dry_run=not changes)
 
     def rollback_problem(self) -> str | None:
         """Point to the option that does the same at a resume."""

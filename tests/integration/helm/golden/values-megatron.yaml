@@ -11,11 +11,8 @@ To follow failures, plans and recoveries:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
   kubectl -n prod get events --watch --field-selector source=everstep
 
-All processes of a job must run the same configuration. To change it, stop the job with a checkpoint,
-upgrade the release, and restart the agent pods. The job then resumes from that checkpoint:
-  kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
-  helm upgrade run1 ...
-  kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+To change flags or the image, edit the values and run `helm upgrade`. To see what the job made of it:
+  kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=upgrade
 
 Uninstalling the release keeps the PersistentVolumeClaim team-data and its checkpoints.
 # agents.yaml
@@ -123,6 +120,8 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: HOME, value: /tmp}
+            - {name: EVERSTEP_JOIN, value: "1"}
+            - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
             - name: CUDA_DEVICE_MAX_CONNECTIONS
               value: "1"
           ports:
@@ -205,7 +204,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/component: controller
       annotations:
-        checksum/job: 2fb962f790a7e73bdc240f97f6254e10bed38f0eb5c17f0d38203654df8eba20
+        # Other changes reach the running job through the upgrade hook.
+        checksum/job: 8ac1b18f1908560d78c62d85a2ebdc314ba44b89afadd4d1d5557ec66a4d40d0
     spec:
       serviceAccountName: run1-controller
       # The leader stays for as long as nodes drain, in order to save the job.
@@ -244,6 +244,8 @@ spec:
             - name: EVERSTEP_KUBE_GPU_RESOURCE
               value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
+            - {name: EVERSTEP_JOIN, value: "1"}
+            - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
             - name: CUDA_DEVICE_MAX_CONNECTIONS
               value: "1"
           ports:
@@ -681,6 +683,8 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
+        - {name: EVERSTEP_JOIN, value: "1"}
+        - {name: EVERSTEP_IMAGE, value: "registry.example.com/megatron:1"}
         - name: CUDA_DEVICE_MAX_CONNECTIONS
           value: "1"
       securityContext:
@@ -707,3 +711,158 @@ spec:
       emptyDir: {}
     - name: run
       emptyDir: {}
+# upgrade.yaml
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: run1-upgrade
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: run1-upgrade
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [list, deletecollection]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: run1-upgrade
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-upgrade}
+subjects:
+  - {kind: ServiceAccount, name: run1-upgrade, namespace: prod}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # A Job is immutable, and tools that only render the chart do not delete the previous one.
+  name: run1-upgrade-b5d5757d
+  labels:
+    helm.sh/chart: everstep-0.4.0
+    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: everstep
+    app.kubernetes.io/instance: run1
+    app.kubernetes.io/component: upgrade
+  annotations:
+    helm.sh/hook: post-upgrade,post-rollback
+    helm.sh/hook-delete-policy: before-hook-creation
+    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
+spec:
+  ttlSecondsAfterFinished: 300
+  # This ends an upgrade whose image cannot be pulled.
+  activeDeadlineSeconds: 7200
+  backoffLimit: 3
+  podFailurePolicy:
+    rules:
+      # An update that was refused or reverted is not tried again.
+      - action: FailJob
+        onPodConditions: []
+        onExitCodes: {containerName: upgrade, operator: In, values: [2, 4]}
+  template:
+    metadata:
+      annotations:
+        checksum/job: 8ac1b18f1908560d78c62d85a2ebdc314ba44b89afadd4d1d5557ec66a4d40d0
+      labels:
+        app.kubernetes.io/component: upgrade
+        app.kubernetes.io/instance: run1
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/name: everstep
+        app.kubernetes.io/version: 0.4.0
+        helm.sh/chart: everstep-0.4.0
+    spec:
+      automountServiceAccountToken: true
+      containers:
+      - args:
+        - --run-dir
+        - /data/everstep/run1
+        - --image=$(EVERSTEP_IMAGE)
+        - --namespace=prod
+        - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
+        - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+        command:
+        - everstep
+        - upgrade
+        - /etc/everstep/job.yaml
+        env:
+        - name: POD_NAME
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.name
+        - name: EVERSTEP_KUBE_NAMESPACE
+          value: prod
+        - name: EVERSTEP_KUBE_PODS
+          value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+        - name: EVERSTEP_KUBE_GPU_RESOURCE
+          value: nvidia.com/gpu
+        - name: HOME
+          value: /tmp
+        - name: EVERSTEP_JOIN
+          value: "1"
+        - name: EVERSTEP_IMAGE
+          value: registry.example.com/megatron:1
+        - name: CUDA_DEVICE_MAX_CONNECTIONS
+          value: "1"
+        image: registry.example.com/megatron:1
+        imagePullPolicy: IfNotPresent
+        name: upgrade
+        resources:
+          limits:
+            memory: 4Gi
+          requests:
+            cpu: "1"
+            memory: 1Gi
+        securityContext:
+          allowPrivilegeEscalation: false
+          capabilities:
+            drop:
+            - ALL
+          readOnlyRootFilesystem: true
+        volumeMounts:
+        - mountPath: /etc/everstep
+          name: job
+          readOnly: true
+        - mountPath: /tmp
+          name: scratch
+        - mountPath: /data
+          name: run
+      restartPolicy: Never
+      securityContext:
+        runAsGroup: 10001
+        runAsNonRoot: true
+        runAsUser: 10001
+        seccompProfile:
+          type: RuntimeDefault
+      serviceAccountName: run1-upgrade
+      terminationGracePeriodSeconds: 1
+      volumes:
+      - configMap:
+          name: run1-job
+        name: job
+      - emptyDir: {}
+        name: scratch
+      - name: run
+        persistentVolumeClaim:
+          claimName: team-data

@@ -1,0 +1,145 @@
+"""A changed job file or image meets a job in the store (`--join` and `everstep upgrade`)."""
+
+import asyncio
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from everstep.elastic.launch import joining, serve
+from everstep.elastic.protocol import keys
+from everstep.elastic.protocol.messages import Stop, StopRequested
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.store.memory import MemoryStore
+from everstep.trainer.config.file import with_overrides
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.job_file import JobFile
+from everstep.trainer.launch.megatron.loop import MegatronLoop
+
+upgrade = pytest.importorskip("everstep.trainer.operations.upgrade")
+SETTINGS = {
+    "job": "run1",
+    "script": {"path": __file__, "loop": "megatron", "arguments": "--lr 1e-3"},
+    "train": {"batch_tolerance": 0.1},
+    "store": {"kind": "etcd", "endpoints": ["127.0.0.1:1"]},
+}
+NEW_RATE = "script.arguments=--lr 2e-3"
+
+
+def file(*overrides, **sections):
+    return JobFile(Path("job.yaml"), with_overrides(SETTINGS | sections, overrides))
+
+
+class Cluster:
+    """A job that trains in pods with the image `old`, and answers updates with `outcome`."""
+
+    def __init__(self, monkeypatch):
+        self.store, self.outcome = MemoryStore(), ExitCode.COMPLETED
+        self.requests, self.replaced, self.stops = [], [], []
+        self.config = SimpleNamespace(
+            checkpoint=SimpleNamespace(is_on=True),
+            train=RunConfig.model_fields["train"].annotation.model_construct(),
+        )
+        self.stats, self.loop = JobStats(), MegatronLoop(self.config)
+        for module in upgrade, serve:
+            monkeypatch.setattr(module, "reached", lambda *_: nullcontext(self.store))
+        monkeypatch.setattr(upgrade, "RunningJob", lambda _: self)
+        monkeypatch.setattr(upgrade, "update_job", self._update)
+        monkeypatch.setattr(upgrade, "request_stop", self._stop)
+        monkeypatch.setattr(upgrade, "pod_images", lambda _, pods: {"pod": self.images[pods]})
+        monkeypatch.setattr(upgrade, "replace_pods", lambda _, pods: self.replaced.append(pods))
+        self._held = keys.agent_key("run1", 0), keys.leader_key("run1")
+        for key in *self._held, keys.plan_key("run1", 1):
+            asyncio.run(self.store.put(key, b"pod"))
+        asyncio.run(self.store.put(keys.file_key("run1"), file().shared))
+
+    def _update(self, _job, request):
+        self.requests.append(request)
+        return self.outcome
+
+    async def _stop(self, _store, _job, request):
+        self.stops.append(request)
+        await self.end(request, Stop(request.reason, "saved"))
+
+    async def end(self, *messages):
+        for message in messages:
+            await self.store.put(keys.key_of("run1", message), keys.encode(message))
+        for key in self._held:
+            await self.store.delete(key)
+
+    def upgrade(self, new, image="old"):
+        self.images = {"agents": "old", "controllers": image}
+        asked = upgrade.Upgrade(new, Path("run"), image, "default", "controllers", "agents")
+        return asyncio.run(asked.run())
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    return Cluster(monkeypatch)
+
+
+def test_only_changes_since_the_last_upgrade_become_an_update(cluster):
+    for new in file(), file(NEW_RATE), file(NEW_RATE), file(), file(train={}):
+        assert cluster.upgrade(new) == 0
+    assert [(each.arguments, each.replaces_all, each.overrides) for each in cluster.requests] == [
+        (("--lr", "2e-3"), True, ()),
+        (("--lr", "1e-3"), True, ()),
+        ((), False, ("train.batch_tolerance=0.0",)),
+    ]
+    assert not cluster.replaced
+
+
+def test_a_new_image_restarts_the_job_only_after_its_update_succeeded(cluster):
+    cluster.outcome = ExitCode.FAILED
+    assert cluster.upgrade(file(NEW_RATE), "new") == ExitCode.FAILED
+    assert not cluster.stops and not cluster.replaced
+    cluster.outcome = ExitCode.COMPLETED
+    assert cluster.upgrade(file(NEW_RATE), "new") == 0
+    assert len(cluster.requests) == 2 and cluster.stops[0].save
+    assert cluster.replaced == ["controllers", "agents"]
+
+
+@pytest.mark.parametrize(
+    ("change", "saves", "problem"),
+    [
+        ("cluster.nodes=3", True, "cannot change cluster.nodes"),
+        ("script.path=/missing/train.py", True, "has no /missing/train.py"),
+        ("script.arguments=--name 'open", True, "Check the quotes"),
+        (NEW_RATE, False, "saves no checkpoints"),
+    ],
+)
+def test_a_refusal_is_sent_to_the_job_which_keeps_training(cluster, change, saves, problem):
+    cluster.config.checkpoint.is_on = saves
+    assert cluster.upgrade(file(change), "new") == ExitCode.REFUSED
+    assert problem in cluster.requests[0].problem
+    assert not cluster.stops and not cluster.replaced
+
+
+def test_an_upgrade_restarts_a_failed_job_with_the_new_file(cluster):
+    asyncio.run(cluster.end(Stop("out of memory", "failed")))
+    new = file("cluster.nodes=3")
+    assert cluster.upgrade(new) == 0
+    assert cluster.replaced == ["controllers", "agents"]
+    assert new.as_started(print) == new
+
+
+def test_a_process_with_an_invalid_file_joins_with_the_running_settings(cluster):
+    edited = file("script.arguments=--name 'open", "metrics.port=9400")
+    assert edited.as_started(print) == file("metrics.port=9400")
+
+
+def test_a_saved_job_resumes_and_releases_its_idle_processes(cluster):
+    async def resume():
+        await cluster.end(Stop("all nodes drain", "saved"))
+        idle = joining.until_resumed(cluster.store, "run1")
+        new = joining.started_file(cluster.store, "run1", print)
+        return await asyncio.wait_for(asyncio.gather(idle, new), 60)
+
+    assert asyncio.run(resume()) == [None, None]
+
+
+def test_a_new_process_does_not_resume_a_job_that_a_user_stopped(cluster):
+    asyncio.run(cluster.end(StopRequested("", save=True, by_user=True), Stop("", "saved")))
+    assert file(NEW_RATE).as_started(print) == file()

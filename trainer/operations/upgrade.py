@@ -1,0 +1,176 @@
+"""Brings a job on Kubernetes to a new job file and image, after the chart has been applied.
+
+The file's changes become an update. Only if that succeeds does a new image save the job and replace
+its pods. The store has the last file that was applied, so an upgrade that is interrupted or
+repeated continues where it was, and one that leaves the flags alone keeps a manual update.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from uuid import uuid4
+
+import typer
+
+from everstep.elastic.launch.job_end import wait_until_over
+from everstep.elastic.launch.serve import reached
+from everstep.elastic.launch.stored_job import NoJob, StoredJob, end_job, read_job, request_stop
+from everstep.elastic.protocol.keys import (
+    applied_file_key,
+    file_key,
+    job_prefix,
+    leader_key,
+    node_of_agent,
+)
+from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.store.port import Store
+from everstep.health.probes.kubernetes import pod_images, replace_pods
+from everstep.trainer.config.megatron_defaults import HEALTH
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.job_file import JobFile
+from everstep.trainer.operations.running_job import RunningJob
+from everstep.trainer.operations.update import update_job
+
+ROLLOUT_SECONDS: Final = 180
+"""The time that an upgrade waits for Kubernetes to replace the controllers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Upgrade:
+    """An upgrade to `file` and `image`. `controllers` and `agents` select the pods by label.
+
+    Without a selector, those pods are left alone.
+    """
+
+    file: JobFile
+    run_dir: Path
+    image: str
+    namespace: str
+    controllers: str | None
+    agents: str | None
+
+    async def run(self) -> ExitCode:
+        """Carry out the upgrade. Raises ValueError, OSError, Unanswered and Unreachable."""
+        name = self.file.job
+        async with reached(self.file.store, Path(os.devnull), typer.echo) as store:
+            try:
+                stored, _ = await read_job(store, name)
+            except NoJob:
+                self._check_same_job()
+                stored = StoredJob(name)
+            has_agents = any(node_of_agent(name, key) is not None for key in stored.holders)
+            is_up = has_agents and stored.stop is None
+            if is_up and (await store.get_prefix(f"{job_prefix(name)}plan/")).values:
+                return await self._change(store)
+            started = await store.get(file_key(name))
+            is_current = started and not self.file.changes_since(started)
+            if is_up and is_current and not self._has_old_image(self.agents):
+                typer.echo(f"Job {name} is already starting with these settings.")
+                if self.controllers and not stored.may_be_led:
+                    replace_pods(self.namespace, self.controllers)
+            else:
+                self.file.loaded()
+                typer.echo(f"Job {name} is not training, so it starts with the new settings.")
+                await self._restart(store)
+            return ExitCode.COMPLETED
+
+    async def _change(self, store: Store) -> ExitCode:
+        """Upgrade a job that is training."""
+        file, name = self.file, self.file.job
+        await self._await_controllers(store)
+        job = await asyncio.to_thread(RunningJob, self.run_dir)
+        before = await store.get(applied_file_key(name)) or await store.get(file_key(name))
+        has_new_image = self._has_old_image(self.agents)
+        request = self._request(job, before, has_new_image=has_new_image)
+        if request is not None:
+            code = await asyncio.to_thread(update_job, job, request)
+            if code or request.problem:
+                typer.echo(
+                    "The upgrade was not applied. Correct the values or run `helm rollback`, "
+                    "because the job would use them at its next start.",
+                    err=True,
+                )
+                return code or ExitCode.REFUSED
+            await store.put(applied_file_key(name), file.shared)
+        if has_new_image:
+            typer.echo(f"Job {name} saves a checkpoint, and restarts with the image {self.image}.")
+            reason = f"the image changes to {self.image}"
+            await request_stop(store, name, StopRequested(reason, save=True, by_user=True))
+            await wait_until_over(store, name)
+            await self._restart(store)
+        elif request is None:
+            typer.echo(f"Job {name} already has these settings.")
+        return ExitCode.COMPLETED
+
+    def _request(
+        self, job: RunningJob, before: bytes | None, *, has_new_image: bool
+    ) -> UpdateRequested | None:
+        """Return the update since the file `before`, or a refusal for the job to record."""
+        id, file = uuid4().hex[:8], self.file
+        try:
+            if before is None:
+                raise file.needs_stop("An earlier version of the chart started the job")
+            if has_new_image and (problem := self._image_problem(job)):
+                raise file.needs_stop(problem)
+            # An update without changes clears the last refusal from the status.
+            if (changes := file.changes_since(before)) or job.stats.update_problem:
+                return job.loop.file_update(id, file, changes)
+        except ValueError as error:
+            # A leader of an earlier version ignores the problem, and sees only a dry run.
+            return UpdateRequested(id, is_dry_run=True, problem=str(error))
+        return None
+
+    async def _await_controllers(self, store: Store) -> None:
+        """Let the controllers' rollout end, since a change of leader can revert an update."""
+        if self.controllers is None:
+            return
+        for _ in range(ROLLOUT_SECONDS):
+            leader = (await store.get(leader_key(self.file.job)) or b"").decode()
+            if pod_images(self.namespace, self.controllers).get(leader) == self.image:
+                return
+            await asyncio.sleep(1.0)
+
+    def _image_problem(self, job: RunningJob) -> str | None:
+        """Return why the job must not restart with the new image, in which this process runs."""
+        if not job.config.checkpoint.is_on:
+            return "A new image needs a restart, but the job saves no checkpoints"
+        if failed := next(iter(job.stats.failed_saves.values()), None):
+            return f"A new image needs a checkpoint, but the last save failed ({failed.reason})"
+        path = Path(self.file.settings.get("script", {}).get("path") or "")
+        if path.is_absolute() and not path.exists():
+            return f"The image {self.image} has no {path}"
+        return None
+
+    def _has_old_image(self, pods: str | None) -> bool:
+        return bool(pods and set(pod_images(self.namespace, pods).values()) - {self.image})
+
+    def _check_same_job(self) -> None:
+        """Raise ValueError if the run is still going on under another name or in another store."""
+        try:
+            RunningJob(self.run_dir)
+        except (ValueError, OSError):
+            return
+        old, new = read_config(self.run_dir), self.file.store
+        was = old["job"], old["store"].get("prefix"), tuple(old["store"]["endpoints"])
+        if was != (self.file.job, new.prefix, new.endpoints):
+            raise ValueError(
+                f"The running job {old['job']} cannot change its name or its etcd. Run `helm "
+                "rollback`, and stop the job before you upgrade again."
+            )
+
+    async def _restart(self, store: Store) -> None:
+        with suppress(NoJob):
+            await end_job(store, self.file.job, HEALTH["lease_seconds"], typer.echo)
+        if self.controllers is None:
+            typer.echo("Delete the pods of the controllers and agents to start the job.")
+            return
+        for pods in filter(None, (self.controllers, self.agents)):
+            replace_pods(self.namespace, pods)
+        typer.echo(f"New pods are starting. Follow them with `everstep status {self.run_dir}`.")
