@@ -51,7 +51,17 @@ from everstep.elastic.protocol.keys import (
     life_key,
     whole_plan_key,
 )
-from everstep.elastic.protocol.messages import AgentRecord, LeaderAlive, NewFault, StoreMessage
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    AgentRecord,
+    LeaderAlive,
+    NewFault,
+    NodeProgress,
+    StepDone,
+    StoreMessage,
+)
+from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.plan_history import generation_of
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
@@ -191,10 +201,13 @@ class Agent:
 
     async def _serve(self) -> Departure:
         hardware: HardwareHealth | None = None
+        life: _Life | None = None
         while not self._asked_to_leave.is_set():
             # The job may have been restarted with another token since the last life.
             token = await join_token(self._store, self._spec.job)
             spec = replace(self._spec, token=token)
+            if life is not None:
+                await life.report_last_steps(token)
             disk = self._make_disk(spec.checkpoints, token)
             make = self._make_processes, self._make_hardware
             snapshots = await self._snapshots_for(spec)
@@ -250,6 +263,7 @@ class _Life:
         self._hardware = make_hardware(spec, partial(self._call, self.deliver))
         self.machine: AgentMachine
         self._outbox: asyncio.Queue[events.Write | events.WriteProgress] = asyncio.Queue()
+        self._being_written: StoreMessage | None = None
         self._rendezvous = rendezvous
         self._disk = disk
         self._snapshots = snapshots
@@ -358,6 +372,28 @@ class _Life:
             await self._rendezvous.close()
             await self._disk.close()
             await lease.revoke()
+
+    async def report_last_steps(self, token: str) -> None:
+        """Write the step reports that `run` could not, unless a new launch has changed the `token`.
+
+        Ranks train on while their agent cannot reach the store. The job may continue from their
+        snapshot, which lacks the reports that they had already passed to the agent.
+        """
+        if not self._spec.has_snapshots or token != self._spec.token:
+            return
+        for unsent in self._being_written, self.machine.flush_progress():
+            if not isinstance(unsent, NodeProgress):
+                continue
+            steps = tuple(it for it in unsent.reports if isinstance(it, StepDone) and it.awaited)
+            # A newer plan was made without these steps, and may be training them again.
+            if steps and steps[-1].generation == await self._newest_generation():
+                late = msgspec.structs.replace(unsent, reports=steps, stall=None)
+                await self._store.put(key_of(self._spec.job, late), encode(late))
+
+    async def _newest_generation(self) -> int:
+        plans = await self._store.get_prefix(f"{job_prefix(self._spec.job)}plan/")
+        published = (it for it in self._decoded(plans.values) if isinstance(it, Adopt | PlanChange))
+        return max(map(generation_of, published), default=0)
 
     # Events.
 
@@ -469,7 +505,9 @@ class _Life:
                 message = self.machine.flush_progress()
             if message is not None:
                 under = lease if isinstance(message, AgentRecord) else None
+                self._being_written = message
                 await self._store.put(key_of(self._spec.job, message), encode(message), under)
+                self._being_written = None
 
     # Errors in tasks and callbacks end the agent. The event loop would only log them.
 

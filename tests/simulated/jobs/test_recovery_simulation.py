@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
+from clock import Violation
 from guest_world import GuestWorld
 from megatron_world import MegatronWorld
 from world import Ended, World
@@ -63,6 +64,17 @@ def test_all_invariants_hold_for_all_seeds(half: int) -> None:
     assert sum(each.kept_gradient_plans for each in played[World]) > 0.1 * len(played[World])
     assert any(each.outcome == "saved" for each in played[MegatronWorld])
     assert with_guests > 0.25 * len(played[MegatronWorld])
+
+
+def test_steps_that_a_node_trained_without_its_lease_are_logged(monkeypatch) -> None:
+    assert MegatronWorld(841).run().outcome == "completed"
+
+    async def report_nothing(*_: object) -> None:
+        pass
+
+    monkeypatch.setattr("everstep.elastic.agent.agent._Life.report_last_steps", report_nothing)
+    with pytest.raises(Violation, match="the files have the steps"):
+        MegatronWorld(841).run()
 
 
 def decisions(world: World) -> list[tuple[float, str, str]]:
