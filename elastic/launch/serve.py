@@ -185,15 +185,20 @@ async def serve_agent(
         )
 
 
+def set_nccl_interface(host: str, network: str | None) -> None:
+    """Point NCCL at the interface of `host`, if that is loopback or the user named a `network`."""
+    # Otherwise NCCL chooses as under torchrun, and prefers InfiniBand to the route to etcd.
+    if (network or is_loopback(host)) and (interface := interface_of(host)):
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
+
+
 @asynccontextmanager
 async def joined_agent(
     run: RunSpec, store: Store, node: int, host: str, notify: Notify, kube_node: str
 ) -> AsyncIterator[tuple[Agent, ProcessMetrics]]:
     """Join the job, and yield an agent that is ready to run. Raises as `serve_agent` does."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    # Otherwise NCCL chooses as under torchrun, and prefers InfiniBand to the route to etcd.
-    if (run.cluster.network or is_loopback(host)) and (interface := interface_of(host)):
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
+    set_nccl_interface(host, run.cluster.network)
     await await_own_protocol(store, run.job, run.lease_seconds, notify)
     await check_code(store, run, with_files=False)
     await check_settings(store, run)
