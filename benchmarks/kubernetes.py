@@ -2,7 +2,7 @@
 
     python -m benchmarks.kubernetes [--nodes 10000]
 
-Helm, used as a library, renders the chart. A mock API server lists the nodes page by page, and each
+`helm template` renders the chart. A mock API server lists the nodes page by page, and each
 node object is as large as a real one. The list is read by everstep's node watch and, as the
 baseline, by the Kubernetes client's own classes. Each reader runs in its own process, whose peak
 memory is reported.
@@ -13,6 +13,8 @@ from __future__ import annotations
 import argparse
 import json
 import resource
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,7 +27,6 @@ from random import Random
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-import helm_python as helm
 import yaml
 from kubernetes import client, config
 from rich.console import Console
@@ -37,6 +38,8 @@ from everstep.health.node_signals import AllListed, NodeState
 from everstep.health.probes.kubernetes import PAGE_OBJECTS, KubeNodeWatch
 
 CHART = Path(__file__).parents[1] / "helm" / "everstep"
+HELM = Path(sys.prefix, "packages/kubernetes/bin/helm")
+"""`make kube-install` puts it there."""
 IMAGES, IMAGE_BYTES = 50, 180
 """A node lists the images that it has, which makes up most of its size."""
 TAINT = {"key": "karpenter.sh/disrupted", "effect": "NoSchedule"}
@@ -81,9 +84,11 @@ def render(nodes: int) -> Cost:
         devices, parallel["tensor"] * parallel["pipeline"]
     )
     begun = time.perf_counter()
-    rendered = helm.Chart.load(CHART).render(values, name="run1", namespace="training")
+    rendered = subprocess.check_output(
+        [HELM, "template", "run1", CHART, "--values=-"], input=yaml.safe_dump(values).encode()
+    )
     seconds = time.perf_counter() - begun
-    return seconds, sum(len(text.encode()) for text in rendered.values())
+    return seconds, len(rendered)
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""One control plane for all tests in this directory."""
+"""Each file has its own control plane, so that its kubelets find no pods of other tests."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import pytest
 from tests.e2e.kubernetes.cluster import Cluster, running_cluster
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A control plane without nodes; a test registers its own, and has a namespace of its own."""
+    """A control plane without nodes."""
     with running_cluster(tmp_path_factory.mktemp("kube")) as found:
         yield found

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any
 
-import helm_python as helm
 import jsonschema
 import kubernetes_validate
 import yaml
+
+from tests.e2e.kubernetes.programs import run
 
 Values = dict[str, Any]
 Object = dict[str, Any]
@@ -38,17 +39,16 @@ def merged(values: Values, changes: Values) -> Values:
     return found
 
 
-@cache
-def chart() -> helm.Chart:
-    """The chart, which is loaded once."""
-    return helm.Chart.load(CHART)
-
-
 def render(values: Values, name: str = "run1") -> dict[str, str]:
     """The text of each template, as an install of release `name` in the namespace prod."""
-    chart().validate_schema(values)
-    rendered = chart().render(values, name=name, namespace="prod")
-    return {path.removeprefix("everstep/templates/"): text for path, text in rendered.items()}
+    options = "--namespace=prod", "--values=-", "--dry-run=client", "--output=json"
+    release = json.loads(run("helm", "install", name, CHART, *options, input=json.dumps(values)))
+    _, *parts = re.split(r"(?m)^---\n# Source: (.*)\n", release["manifest"])
+    hooks = [(hook["path"], hook["manifest"]) for hook in release.get("hooks", ())]
+    texts = {"NOTES.txt": [release["info"]["notes"]]}
+    for path, text in [*zip(parts[::2], parts[1::2], strict=True), *hooks]:
+        texts.setdefault(path.removeprefix("everstep/templates/"), []).append(text.strip() + "\n")
+    return {path: "---\n".join(documents) for path, documents in texts.items()}
 
 
 def objects(values: Values) -> list[Object]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import helm_python as helm
 import pytest
 from charts import EXAMPLES, example, merged, objects, pods, render
+
+from tests.e2e.kubernetes.programs import CommandFailed
 
 SECRET = "planted-word"
 EXTERNAL = {"mode": "external", "endpoints": ["10.0.0.1:2379"], "user": "run1"}
@@ -21,7 +22,7 @@ EXTERNAL = {"mode": "external", "endpoints": ["10.0.0.1:2379"], "user": "run1"}
     ],
 )
 def test_a_password_among_the_values_is_refused(changes: Any) -> None:
-    with pytest.raises(helm.HelmError, match=r"store|password|location") as caught:
+    with pytest.raises(CommandFailed, match=r"store|password|location") as caught:
         render(merged(example("values-local-cpu"), changes))
     assert SECRET not in str(caught.value)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import helm_python as helm
 import pytest
 import yaml
 from charts import CHART, EXAMPLES, Values, example, find, merged, objects, render
 
 from everstep.trainer.config.short_job import is_short, short_job
+from tests.e2e.kubernetes.programs import CommandFailed
 
 MEGATRON = example("values-megatron")
 
@@ -61,7 +61,7 @@ def test_numbers_among_the_arguments_become_strings() -> None:
     ],
 )
 def test_a_value_that_would_be_ignored_is_rejected(changes: Values, message: str) -> None:
-    with pytest.raises(helm.HelmError, match=message):
+    with pytest.raises(CommandFailed, match=message):
         render(merged(MEGATRON, changes))
 
 

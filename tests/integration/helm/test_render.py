@@ -7,7 +7,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-import helm_python as helm
 import pytest
 import yaml
 from charts import (
@@ -31,6 +30,7 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from tests.e2e.kubernetes.programs import CommandFailed, run
 
 WORKLOADS = ("statefulset", "job", "jobset")
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
@@ -213,7 +213,7 @@ FEWER: Values = {"controller": {"replicas": 1}, "runDirectory": {"accessMode": "
     ],
 )
 def test_what_cannot_work_is_refused_with_the_remedy(changes: Any, message: str) -> None:
-    with pytest.raises(helm.HelmError, match=message):
+    with pytest.raises(CommandFailed, match=message):
         render(merged(CPU, changes))
 
 
@@ -242,8 +242,8 @@ def test_schema_and_readme_are_what_the_program_says() -> None:
 
 
 def test_the_linter_finds_nothing() -> None:
-    report = helm.lint(CHART, CPU, strict=True)
-    assert [each for each in report["messages"] if each["severity"] > 1] == []
+    report = run("helm", "lint", "--strict", CHART, "--values=-", input=yaml.safe_dump(CPU))
+    assert "0 chart(s) failed" in report
 
 
 def test_a_secret_is_only_named() -> None:

@@ -308,7 +308,6 @@ spec:
           persistentVolumeClaim:
             claimName: run1-run
 # disruption-budgets.yaml
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -350,10 +349,6 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: controller
-# etcd-secret.yaml
-
-# etcd.yaml
-
 # job-config.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -412,7 +407,6 @@ data:
       seq_length: 8192
       steps: 500000
 # monitoring.yaml
----
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -504,7 +498,6 @@ spec:
     - ports:
         - {port: metrics, protocol: TCP}
 # rights.yaml
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -556,7 +549,6 @@ spec:
     requests:
       storage: 100Ti
 # service-accounts.yaml
----
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -280,7 +280,6 @@ spec:
           persistentVolumeClaim:
             claimName: run1-run
 # disruption-budgets.yaml
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -341,8 +340,6 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
-# etcd-secret.yaml
-
 # etcd.yaml
 # This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
@@ -555,8 +552,6 @@ data:
       micro_batch_size: 4
       seq_length: 64
       steps: 10000
-# monitoring.yaml
-
 # network-policy.yaml
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -585,7 +580,6 @@ spec:
     - ports:
         - {port: metrics, protocol: TCP}
 # rights.yaml
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -636,7 +630,6 @@ spec:
     requests:
       storage: 10Gi
 # service-accounts.yaml
----
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -292,7 +292,6 @@ spec:
           persistentVolumeClaim:
             claimName: team-data
 # disruption-budgets.yaml
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -353,8 +352,6 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
-# etcd-secret.yaml
-
 # etcd.yaml
 # This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
@@ -563,8 +560,6 @@ data:
       endpoints:
       - run1-etcd-ready.prod.svc:2379
       kind: etcd
-# monitoring.yaml
-
 # network-policy.yaml
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -593,7 +588,6 @@ spec:
     - ports:
         - {port: metrics, protocol: TCP}
 # rights.yaml
----
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -623,10 +617,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-controller}
 subjects:
   - {kind: ServiceAccount, name: run1-controller, namespace: prod}
-# run-claim.yaml
-
 # service-accounts.yaml
----
 apiVersion: v1
 kind: ServiceAccount
 metadata:

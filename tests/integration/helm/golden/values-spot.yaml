@@ -281,7 +281,6 @@ spec:
           persistentVolumeClaim:
             claimName: run1-run
 # disruption-budgets.yaml
----
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -342,8 +341,6 @@ spec:
       app.kubernetes.io/name: everstep
       app.kubernetes.io/instance: run1
       app.kubernetes.io/component: etcd
-# etcd-secret.yaml
-
 # etcd.yaml
 # This Service is headless, so that a client connects to every member, and can retry on another.
 apiVersion: v1
@@ -571,8 +568,6 @@ data:
       micro_batch_size: 1
       seq_length: 4096
       steps: 100000
-# monitoring.yaml
-
 # network-policy.yaml
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -681,7 +676,6 @@ spec:
     requests:
       storage: 1Ti
 # service-accounts.yaml
----
 apiVersion: v1
 kind: ServiceAccount
 metadata:
