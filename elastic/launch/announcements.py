@@ -10,6 +10,7 @@ import queue
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime
 from importlib.util import find_spec
 
 from everstep.elastic.launch.kube_pods import AgentPods
@@ -99,7 +100,7 @@ class _Events:
                     kind="Warning" if is_warning else "Normal",
                     reason=REASONS[type(entry)],
                     message=text,
-                    at=entry.at,
+                    when=datetime.fromtimestamp(entry.at, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
                     source=self._controller,
                 )
             self._problem = ""

@@ -13,7 +13,6 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
 from functools import partial
 from http import HTTPStatus
 from random import Random
@@ -209,16 +208,15 @@ def delete_pod(namespace: str, name: str) -> None:
 
 
 def create_event(
-    namespace: str, about: Owner, *, kind: str, reason: str, message: str, at: float, source: str
+    namespace: str, about: Owner, *, kind: str, reason: str, message: str, when: str, source: str
 ) -> None:
-    """Create an Event that happened at the Unix time `at`. Raises Unreachable."""
-    when = datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    """Create an Event. `when` is its time in the format of RFC 3339. Raises Unreachable."""
     if len(message) > EVENT_CHARACTERS:
         # A traceback has its error at the end.
         message = f"{message[: EVENT_CHARACTERS // 2]} ... {message[-EVENT_CHARACTERS // 2 :]}"
     event: Any = {
-        # Timestamps have whole seconds, and `kubectl get events` sorts by name.
-        "metadata": {"generateName": f"{about.name}.{int(at * 1e9):x}"},
+        # Stored timestamps have whole seconds, and `kubectl get events` sorts by name.
+        "metadata": {"generateName": f"{about.name}.{''.join(filter(str.isdigit, when))}"},
         "involvedObject": {**msgspec.to_builtins(about), "namespace": namespace},
         "type": kind,
         "reason": reason,

@@ -9,7 +9,9 @@ from kubernetes import client
 from kubernetes.config import new_client_from_config
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
+from everstep.elastic.launch.announcements import announced
 from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.health.probes import kubernetes
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.integration.helm.charts import CHART
@@ -71,6 +73,11 @@ def test_pods_take_all_gpus_that_damaged_nodes_have_left(cluster, kubelet, pods)
     wait_until(lambda: explained().count("set the chart's minGpusPerNode") == 2)
     assert "Insufficient nvidia.com/gpu" in explained()
     wait_until(lambda: gpus_after_check() == [6, 7, 8])
+
+    # Events go to the StatefulSet, although fallback pods have another owner.
+    with announced(lambda _: "node1 is drained.", print, "leader", pods) as listen:
+        listen(DrainedEntry(at=1e9, node=1, life=1))
+        wait_until(lambda: "node1 is drained." in kubectl("describe", "statefulset", "run1-agent"))
 
     # The node with five GPUs is below the minimum.
     kubectl("drain", "six", "--delete-emptydir-data", "--timeout=120s")
