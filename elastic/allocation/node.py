@@ -257,6 +257,7 @@ class _Node:
             reason = f"{work.allocation.node_name} received {signal_name}"
             request = StopRequested(reason, save=True, is_urgent=signal_name == "SIGTERM")
             await request_stop(store, self._job, request)
+            self._notify(f"{reason}, and has asked the job to save and stop.")
         else:
             self._agent.drain()
 

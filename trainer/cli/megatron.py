@@ -174,7 +174,7 @@ def _run_node(launch: Launch, allocation: Allocation) -> int:
 
     def read_job() -> tuple[RunConfig, tuple[Fault, ...]]:
         job = launch.job()
-        print(job_notes(job, launch), end="")
+        print(job_notes(job, launch), end="", flush=True)
         return job_to_run(job, launch, allocation)
 
     return run_node(allocation, read_job, run_dir)
