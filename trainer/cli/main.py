@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 import everstep
+from everstep.elastic.linux.any_user import provide_user_and_home
 from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.cli import hosts
 from everstep.trainer.cli.checkpoint import app as checkpoint
@@ -374,6 +375,7 @@ def main() -> None:
 
         heed_sigterm()
     survive_lost_output()
+    provide_user_and_home()
     words = sys.argv[1:]
     if TORCHRUN in os.environ and words:
         # torchrun starts one process per GPU, and `run` would start a whole job in each.

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
+import sys
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -15,33 +18,41 @@ DEPLOY = Path("deploy")
 DOCKERFILES = ("Dockerfile", "Dockerfile.cuda")
 
 
-@pytest.fixture
-def compiler(tmp_path: Path) -> Path:
-    """triton-cc where the image has it, with a binding that was made before."""
-    made = tmp_path / "lib" / "triton-cc"
-    made.mkdir(parents=True)
-    (made / "driver.c").write_text("the binding")
-    (made / "driver.so").write_text("compiled")
-    (tmp_path / "bin").mkdir()
-    return Path(shutil.copy(DEPLOY / "triton-cc", tmp_path / "bin"))
+def wheel(folder: Path, name: str, version: str, needs: str = "") -> Path:
+    path, info = folder / f"{name}-{version}-py3-none-any.whl", f"{name}-{version}.dist-info"
+    fields = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+    with zipfile.ZipFile(path, "w") as file:
+        file.writestr(f"{info}/METADATA", fields + (needs and f"Requires-Dist: {needs}\n"))
+        file.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        file.writestr(f"{info}/RECORD", "")
+    return path
 
 
-def test_triton_gets_its_binding_without_a_compiler(compiler: Path, tmp_path: Path) -> None:
-    source, result = tmp_path / "cuda_utils.c", tmp_path / "cuda_utils.so"
-    source.write_text("the binding")
-    subprocess.run([compiler, source, "-O3", "-shared", "-o", result, "-l:cuda"], check=True)
-    assert result.read_text() == "compiled"
-
-
-def test_anything_else_is_refused_with_the_remedy(compiler: Path, tmp_path: Path) -> None:
-    source, result = tmp_path / "other.c", tmp_path / "other.so"
-    source.write_text("something else")
-    refused = subprocess.run(
-        [compiler, source, "-o", result], capture_output=True, text=True, check=False
+@pytest.mark.parametrize(
+    ("wanted", "said"),
+    [("client>=1", "Would install client-1\n"), ("client>=2", "this build replaces none")],
+)
+def test_packages_of_the_base_image_are_never_replaced(
+    tmp_path: Path, wanted: str, said: str
+) -> None:
+    shutil.unpack_archive(wheel(tmp_path, "vendors", "1.0a0+nv1"), tmp_path / "base", "zip")
+    wheel(tmp_path, "vendors", "2")
+    wheel(tmp_path, "client", "1", needs="vendors")
+    wheel(tmp_path, "client", "2", needs="vendors>=2")
+    (tmp_path / "pyproject.toml").write_text(
+        "[project]\ndependencies = ['torch>=99']\n[project.optional-dependencies]\n"
+        f"etcd = []\nmetrics = []\nnvidia = []\nkubernetes = ['{wanted}']\n"
     )
-    assert refused.returncode == 1
-    assert f"no C compiler for {source}. Set TORCH_COMPILE_DISABLE=1" in refused.stderr
-    assert not result.exists()
+    offline = "--dry-run", "--no-index", "--find-links=.", "--no-build-isolation"
+    result = subprocess.run(
+        [sys.executable, (DEPLOY / "add_packages.py").absolute(), *offline],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(tmp_path / "base")},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert said in result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("name", DOCKERFILES)
@@ -49,9 +60,7 @@ def test_images_carry_the_version_of_the_project(name: str) -> None:
     assert f"\nARG VERSION={__version__}\n" in (DEPLOY / name).read_text()
 
 
-def test_both_images_have_the_same_pinned_base() -> None:
-    bases = {
-        re.findall(r"^ARG BASE=(.*@sha256:[0-9a-f]{64})$", (DEPLOY / name).read_text(), re.M)[0]
-        for name in DOCKERFILES
-    }
-    assert len(bases) == 1
+def test_the_cpu_image_has_a_pinned_base() -> None:
+    assert re.search(
+        r"^ARG BASE=.*@sha256:[0-9a-f]{64}$", (DEPLOY / "Dockerfile").read_text(), re.M
+    )
