@@ -342,7 +342,7 @@ class Saves:
             case ShardWritten():
                 return self._add_shard(report, now)
             case Finalized(checkpoint, _, size):
-                return self._complete_save(checkpoint, size)
+                return self._complete_save(checkpoint, size, report.blocked_seconds)
             case SaveFailed():
                 return self._record_failed(report, now)
             case SaveSkipped(checkpoint, _, writing):
@@ -484,7 +484,9 @@ class Saves:
         plan = self._plans.get(checkpoint.generation)
         return plan.first_of(checkpoint.step + 1) if plan else None
 
-    def _complete_save(self, checkpoint: CheckpointId, size: int) -> list[Effect]:
+    def _complete_save(
+        self, checkpoint: CheckpointId, size: int, blocked_seconds: float = 0.0
+    ) -> list[Effect]:
         if checkpoint in self._complete or checkpoint in self._excluded:
             return []
         save = self._end(checkpoint)
@@ -504,6 +506,7 @@ class Saves:
             bytes=size,
             seconds=UNSET if save is None else save.seconds,
             stall_seconds=UNSET if save is None else save.stall_seconds,
+            blocked_seconds=blocked_seconds or UNSET,
         )
         return [entry, *self._clean()]
 

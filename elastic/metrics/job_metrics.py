@@ -93,6 +93,7 @@ class JobMetrics:
         self._unsaved = {SHARED}
         self._highest = -1
         self._stall_seconds = 0.0
+        self._blocked: dict[int, float] = {}
         self._steps = Durations(STEP_BOUNDS)
         self._recoveries = {kind: Durations(RECOVERY_BOUNDS) for kind in (*FaultKind, RETURN)}
         self._phases = {state: Durations(PHASE_BOUNDS) for state in RECOVERING}
@@ -148,7 +149,13 @@ class JobMetrics:
             self._highest = line["step"]
             self._steps.add(line["seconds"])
             self._counted["tokens"] += line["tokens"]
-            self._stall_seconds += line.get("save_seconds", 0.0)
+            self._block(line["step"], line.get("save_seconds", 0.0))
+
+    def _block(self, step: int, seconds: float) -> None:
+        """Count a step's wait for a save once, although its line and the journal both report it."""
+        if seconds > (known := self._blocked.get(step, 0.0)):
+            self._stall_seconds += seconds - known
+            self._blocked[step] = seconds
 
     def _count(self, entry: JournalEntry) -> None:
         counted = self._counted
@@ -185,6 +192,7 @@ class JobMetrics:
                 self._unsaved.add(entry.tier)
             case CheckpointEntry():
                 self._stall_seconds += entry.stall_seconds or 0.0
+                self._block(entry.step + 1, entry.blocked_seconds or 0.0)
             case FilesWrittenLateEntry():
                 counted[entry.event] += 1 + int(entry.seconds / MINUTE)
                 self._minutes_waiting = 0

@@ -163,6 +163,7 @@ class _Commit(NamedTuple):
     rest: State = State.REDO
     valid_seconds: float = 0.0
     save_seconds: float = 0.0
+    generation: float = math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,6 +210,8 @@ class TimeBreakdown:
     _failures: list[FailureEntry] = field(default_factory=list)
     # The seconds for which a save blocked each step.
     _stalls: dict[int, float] = field(default_factory=dict)
+    # The saves of Megatron's loop, by the step that waited for them.
+    _saves: dict[int, CheckpointEntry] = field(default_factory=dict)
     _generations: dict[int, _Generation] = field(default_factory=dict)
     _version: int = 0
     # The largest batch of any plan since the job's last start.
@@ -281,6 +284,8 @@ class TimeBreakdown:
             case CheckpointEntry():
                 # A step is saved after its commit, so it is the next step that waits.
                 self._stall(entry.step + 1, entry.stall_seconds or 0.0)
+                if entry.blocked_seconds and entry.step + 1 >= len(self._worth[WORK]):
+                    self._saves[entry.step + 1] = entry
             case UpdateAppliedEntry():
                 self._version += 1
             case RollbackEntry():
@@ -362,6 +367,7 @@ class TimeBreakdown:
             _Workload(self._version, size, line.get("stage") or 0, batch),
             valid_seconds=line.get("valid_seconds", 0.0),
             save_seconds=line.get("save_seconds", 0.0),
+            generation=line["generation"],
         )
 
     def _start_again(self, at: float) -> None:
@@ -377,6 +383,7 @@ class TimeBreakdown:
         self._version, self._batch = self._version + 1, 0
         self._marks.clear()
         self._stalls.clear()
+        self._saves.clear()
         self._state = State.STARTUP
 
     def _stall(self, step: int, seconds: float) -> None:
@@ -526,6 +533,13 @@ class TimeBreakdown:
         spans.append((state, until - since))
         return spans, state
 
+    def _take_earlier_save(self, commit: _Commit) -> float:
+        """Return the seconds of a save between the last settled step and a recovery or the end."""
+        save = self._saves.pop(len(self._worth[WORK]), None)
+        if save is None or save.generation >= commit.generation:
+            return 0.0
+        return save.blocked_seconds or 0.0
+
     def _divided(
         self, spans: Sequence[tuple[State, float]], commit: _Commit
     ) -> Iterator[tuple[State, float]]:
@@ -534,6 +548,9 @@ class TimeBreakdown:
         yield from (span for span in spans if span[0] is not WORK)
         interrupted = sum(seconds for state, seconds in before if state is WORK)
         work = length if last is WORK else 0.0
+        saved = self._take_earlier_save(commit)
+        yield State.CHECKPOINT, min(interrupted, saved)
+        interrupted = max(0.0, interrupted - saved)
         if commit.step is None:
             yield State.REDO, interrupted
             yield commit.rest, work
@@ -544,8 +561,10 @@ class TimeBreakdown:
         work += interrupted * (1.0 - dropped)
         yield State.VALIDATION, min(work, commit.valid_seconds)
         work = max(0.0, work - commit.valid_seconds)
-        yield State.CHECKPOINT, min(work, commit.save_seconds)
-        work = max(0.0, work - commit.save_seconds)
+        # A snapshot may have carried the time of the earlier save into this step's line.
+        saving = min(work, max(0.0, commit.save_seconds - saved))
+        yield State.CHECKPOINT, saving
+        work -= saving
         if not before:
             self._measure((work,), commit.strength)
         productive = self._speed.productive(work, commit.strength)

@@ -20,6 +20,7 @@ from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.interruption import in_background
 from everstep.trainer.megatron_loop.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
@@ -50,6 +51,8 @@ class Saves:
         """The newest step for which a save was started."""
         self.unfinalized: list[int] = []
         """The steps whose saves have neither failed nor been reported as complete."""
+        self.blocked_seconds: dict[int, float] = {}
+        """The time for which each of these saves has blocked training."""
         self._failed: int | None = None
         self._outcome = LOST
         """What the save of the step `_failed` has left."""
@@ -61,7 +64,7 @@ class Saves:
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
         hooks.attach(SaveErrors(self._agree, self._record_failure, writing, self._is_retained))
-        hooks.attach(MostRecent(self._is_in_spike))
+        hooks.attach(MostRecent(self._is_in_spike), SaveQueue())
 
     def begin(self, step: int) -> None:
         """Record that a save of `step` begins."""
@@ -103,8 +106,9 @@ class Saves:
     def report_finalized(self) -> None:
         """Tell the controller, in the background, that the pending saves are complete."""
         for step in self.unfinalized if self._assignment.rank == 0 else ():
-            self._reporting.submit(self._report_checkpoint, step, self._is_in_spike())
-        self.unfinalized = []
+            blocked = self.blocked_seconds.get(step, 0.0)
+            self._reporting.submit(self._report_checkpoint, step, blocked, self._is_in_spike())
+        self.unfinalized, self.blocked_seconds = [], {}
 
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
@@ -161,11 +165,13 @@ class Saves:
         # The others wait for the removal here, where no collective can time out.
         self._agree(())
 
-    def _report_checkpoint(self, step: int, is_in_spike: bool) -> None:
+    def _report_checkpoint(self, step: int, blocked: float, is_in_spike: bool) -> None:
         assignment, sizes = self._assignment, list[int]()
         self._tidy(lambda: sizes.append(self._folder.size(step)))
         checkpoint = CheckpointId(step, assignment.plan.generation)
-        self._link.send(Finalized(checkpoint, assignment.spec.member, sum(sizes)))
+        self._link.send(
+            Finalized(checkpoint, assignment.spec.member, sum(sizes), blocked_seconds=blocked)
+        )
         # A snapshot on disk may be the last state from before the spike.
         if not is_in_spike:
             self._tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))

@@ -324,7 +324,8 @@ class Steps:
                 self._snapshots.check_weights(step)
             self._saves.begin(step)
             yield
-        self._reports.add_save(self._assignment.spec.clock.now() - began)
+        seconds = self._saves.blocked_seconds[step] = self._assignment.spec.clock.now() - began
+        self._reports.add_save(seconds)
         if self._has_trained:
             self._secure_last_save()
 

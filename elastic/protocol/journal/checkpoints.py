@@ -22,6 +22,9 @@ class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint")
     """The duration of the save. Absent if the active controller did not see the save begin."""
     stall_seconds: float | UnsetType = UNSET
     """The time for which the save blocked training. Absent if `seconds` is absent."""
+    blocked_seconds: float | UnsetType = UNSET
+    """The time for which the save blocked Megatron's loop. The next step has it as `save_seconds`
+    too, unless a failure comes between them."""
 
 
 class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_interval"):

@@ -392,6 +392,8 @@ class Finalized(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
     member: Member
     size: int
     tier: Tier = Tier.SHARED
+    blocked_seconds: float = 0.0
+    """The time for which the save blocked Megatron's loop."""
 
 
 class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True):

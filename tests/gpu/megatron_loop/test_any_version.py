@@ -6,6 +6,7 @@
 import re
 from functools import partial
 from importlib.util import find_spec
+from multiprocessing.managers import BaseManager
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,11 @@ FLAGS = (SMALL, TUNED, "--train-iters 8 --save saved --save-interval 3")
 
 def installed():
     return Path(find_spec("megatron").submodule_search_locations[0]).parent
+
+
+def forbid_managers():
+    """A patch. A save fails if it starts a manager, whose process would import the script again."""
+    del BaseManager.start
 
 
 @pytest.mark.chaos
@@ -60,7 +66,10 @@ def test_a_job_survives_saves_that_fail_on_one_rank(tmp_path):
         *FLAGS,
         "--train-iters 6 --save-interval 1 --ckpt-assume-constant-structure",
         settings=NO_EARLY_RETRY,
-        patches=[partial(fail_writes, *[(0, file) for file in files], (1, "iter_0+6/.*distcp"))],
+        patches=[
+            partial(fail_writes, *[(0, file) for file in files], (1, "iter_0+6/.*distcp")),
+            forbid_managers,
+        ],
         script=SCRIPT,
         transformer_engine=True,
     )

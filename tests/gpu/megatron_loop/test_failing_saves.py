@@ -48,6 +48,7 @@ def iterations(job, event):
 def check_saves(job, *, failed, saved, untracked=()):
     assert iterations(job, "checkpoint_given_up") == failed, job.run.output
     assert iterations(job, "checkpoint") == saved
+    assert all(each["blocked_seconds"] > 0 for each in job.entries("checkpoint"))
     assert {int(each.name[5:]) for each in job.folder.glob("saved/iter_*")} == {*saved, *untracked}
     assert latest_iteration(job.folder / "saved") == saved[-1]
     assert len(job.entries("plan")) == 1 and not job.entries("failure")

@@ -64,6 +64,7 @@ def in_order() -> tuple[Feature, ...]:
         # This corrects Megatron's counters before any of those hooks reads them.
         SMALLER_BATCHES,
         steps.SAVE_ERRORS,
+        steps.SAVE_QUEUE,
         SNAPSHOTS,
         FSDP_SNAPSHOTS,
         RERUNS,

@@ -273,3 +273,10 @@ def test_recovery_buckets_are_narrow_and_include_the_released_ones() -> None:
     bounds = sorted({float(dict(labels)["le"]) for labels in buckets})[:-1]
     assert {0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600} <= set(bounds)
     assert all(upper <= 1.5 * lower for lower, upper in pairwise(bounds) if lower >= 5)
+
+
+@pytest.mark.parametrize("in_line", [0.0, 3.0])
+def test_the_stall_of_a_save_counts_once(in_line: float) -> None:
+    saved = entry("checkpoint", 110.0, step=4, generation=1, bytes=9, blocked_seconds=3.0)
+    found = series_of(fed([*BEGUN, saved, step(5, 111.0, save_seconds=in_line)]))
+    assert value(found, "checkpoint_stall_seconds_total") == 3

@@ -160,3 +160,30 @@ def test_the_stall_of_a_save_is_subtracted_once(goodput):
     run.entry("checkpoint", step=9, stall_seconds=10.0)
     assert goodput(run) == 40 / 60
     assert run.summary()["ledger"]["checkpoint"] == pytest.approx(10.0)
+
+
+def save(run, seconds):
+    run.at += seconds
+    step = len(run.lines) - 1
+    return run.entry("checkpoint", step=step, generation=run.generation, blocked_seconds=seconds)
+
+
+@pytest.mark.parametrize("carried", [0.0, 30.0], ids=["from_checkpoint", "from_snapshot"])
+def test_a_save_that_completed_just_before_a_failure_is_not_lost_work(goodput, carried):
+    run = save(Run().steps(10, 2.0), 30.0)
+    run.at += 0.5
+    run.fail().plan(redone=True, redone_samples=100)
+    run.steps(1, 2.0, save_seconds=carried).steps(9, 2.0)
+    assert goodput(run) == 40 / (10 + 40 + 30 + 0.5 + 1)
+    seconds = run.summary()["ledger"]
+    assert (seconds["checkpoint"], seconds["redo"]) == pytest.approx((30, 0.5), abs=0.01)
+
+
+def test_an_interrupted_save_is_lost_work_and_its_repetition_is_not(goodput):
+    run = Run().steps(10, 2.0)
+    run.at += 20.0
+    save(run.fail().plan(redone=True, redone_samples=100), 30.0)
+    run.steps(1, 2.0, save_seconds=30.0).steps(9, 2.0)
+    assert goodput(run) == 40 / (10 + 40 + 20 + 30 + 1)
+    seconds = run.summary()["ledger"]
+    assert (seconds["checkpoint"], seconds["redo"]) == pytest.approx((30, 20), abs=0.01)

@@ -18,6 +18,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop, TrainingLoop
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
@@ -33,9 +34,8 @@ _SAMPLERS = (
     "megatron.legacy.data.data_samplers:MegatronPretrainingSampler",  # Up to 0.15.
 )
 _SCHEDULER = "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler"
-_STRATEGY = (
-    "megatron.core.dist_checkpointing.strategies.fully_parallel:FullyParallelSaveStrategyWrapper"
-)
+_STRATEGIES = "megatron.core.dist_checkpointing.strategies"
+_STRATEGY = f"{_STRATEGIES}.fully_parallel:FullyParallelSaveStrategyWrapper"
 _WRITER = "torch.distributed.checkpoint.filesystem:FileSystemWriter"
 VALIDATE: Final = "megatron.training.arguments:validate_args(args)"
 
@@ -180,6 +180,17 @@ SAVE_ERRORS: Final = Feature(
             f"{_WRITER}.prepare_local_plan": SaveErrors.make_directory,
             "maybe_save_dataloader_state": SaveErrors.save_loader,
             f"{_STRATEGY}.apply_saving_parallelization": SaveErrors.after_meeting,
+        }
+    },
+)
+
+SAVE_QUEUE: Final = Feature(
+    "a quick first save",
+    without="The first save after a recovery waits for a new Python process.",
+    hooks={
+        SaveQueue: {
+            f"{_STRATEGIES}.torch:TorchDistSaveShardedStrategy.save?": SaveQueue.save,
+            f"{_STRATEGIES}.filesystem_async:get_write_results_queue?": SaveQueue.results_queue,
         }
     },
 )
