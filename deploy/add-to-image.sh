@@ -35,6 +35,9 @@ if [ -n "$(ls -A /given-megatron)" ]; then
   cp -R /given-megatron /opt/Megatron-LM
   # Megatron would compile its dataset helpers at the first start, when the directory is read-only.
   PYTHONPATH=$work/tools make --always-make -C /opt/Megatron-LM/megatron/core/datasets
+  # Its Makefile asks python3-config for the file's name, but that may belong to another Python.
+  suffix=$(python3 -c 'import sysconfig; print(sysconfig.get_config_var("EXT_SUFFIX"))')
+  PYTHONPATH=$work/tools make -C /opt/Megatron-LM/megatron/core/datasets LIBEXT="$suffix"
   chmod -R a+rX /opt/Megatron-LM
 fi
 
