@@ -78,7 +78,7 @@ class JobFile:
 
         async def ask() -> bytes | None:
             async with reached(self.store, Path(os.devnull), notify) as store:
-                return await started_file(store, self.job, notify)
+                return await started_file(store, self.job, self.shared, notify)
 
         started = asyncio.run(ask()) if self.store.endpoints else None
         if started is None or not (changes := self.changes_since(started)):

@@ -134,7 +134,7 @@ def test_a_saved_job_resumes_and_releases_its_idle_processes(cluster):
     async def resume():
         await cluster.end(Stop("all nodes drain", "saved"))
         idle = joining.until_resumed(cluster.store, "run1")
-        new = joining.started_file(cluster.store, "run1", print)
+        new = joining.started_file(cluster.store, "run1", file().shared, print)
         return await asyncio.wait_for(asyncio.gather(idle, new), 60)
 
     assert asyncio.run(resume()) == [None, None]
@@ -143,3 +143,11 @@ def test_a_saved_job_resumes_and_releases_its_idle_processes(cluster):
 def test_a_new_process_does_not_resume_a_job_that_a_user_stopped(cluster):
     asyncio.run(cluster.end(StopRequested("", save=True, by_user=True), Stop("", "saved")))
     assert file(NEW_RATE).as_started(print) == file()
+
+
+def test_an_install_with_new_flags_replaces_the_job_that_an_uninstall_left(cluster):
+    asyncio.run(cluster.end())
+    assert file().as_started(print) == file()
+    assert asyncio.run(cluster.store.get(keys.plan_key("run1", 1)))
+    assert file(NEW_RATE).as_started(print) == file(NEW_RATE)
+    assert not asyncio.run(cluster.store.get(keys.plan_key("run1", 1)))
