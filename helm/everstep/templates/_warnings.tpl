@@ -49,6 +49,12 @@ WARNING: The agents run as user {{ $user }}, but added capabilities, such as IPC
 {{- if ne $user $other }}
 WARNING: The agents run as user {{ $user }} and the controllers as {{ $other }}, but they write to the same directories. Use pods.user for both.
 {{- end -}}
+{{- $job := include "everstep.job" . | fromYaml -}}
+{{- $attached := pick ($pod.metadata.annotations | default dict) "k8s.v1.cni.cncf.io/networks" "networking.gke.io/interfaces" -}}
+{{- $isNamed := or $job.cluster.network $job.cluster.snapshot_network -}}
+{{- if and $attached .Values.networkPolicy.enabled (eq (dig "script" "loop" "" $job) "megatron") (not $isNamed) }}
+WARNING: Snapshots and the job's password may cross the agents' secondary networks, which the NetworkPolicy does not cover. Set job.cluster.snapshot_network to an interface that you trust, such as eth0.
+{{- end -}}
 {{- $needed := include "everstep.snapshotGiB" . -}}
 {{- with (($agent.resources).limits).memory -}}
 {{- if lt (include "everstep.gibibytes" . | float64) (float64 $needed) }}

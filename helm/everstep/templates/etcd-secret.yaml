@@ -9,6 +9,8 @@ metadata:
     # After an uninstall, pods still use it while they save, possibly beside those of a new install.
     helm.sh/resource-policy: keep
 type: kubernetes.io/tls
+# Tools that only render the chart generate a new certificate each time, which would cut off the job.
+immutable: true
 data:
   {{- with lookup "v1" "Secret" .Release.Namespace $name }}
   {{- toYaml .data | nindent 2 }}

@@ -2,6 +2,11 @@
 {{- $name := printf "%s-etcd" (include "everstep.name" .) -}}
 {{- $tls := include "everstep.hasEtcdTls" . -}}
 {{- $scheme := empty $tls | ternary "http" "https" -}}
+{{- /*
+A volume holds the members' URLs, and so fits only one scheme. Because its name is immutable, the API
+server refuses to switch a running etcd, even for tools in which `lookup` finds nothing.
+*/ -}}
+{{- $volume := empty $tls | ternary "data" "data-tls" -}}
 {{- $members := list -}}
 {{- range $number := until 3 }}
 {{- $members = append $members (printf "%s-%d=%s://%s-%d.%s-peers.%s.svc:2380" $name $number $scheme $name $number $name $.Release.Namespace) }}
@@ -84,8 +89,7 @@ spec:
           command: [etcd]
           args:
             - --name=$(POD_NAME)
-            {{- /* A volume left by an install without TLS holds the members' http URLs. */}}
-            - --data-dir=/var/lib/etcd/data{{ if $tls }}-tls{{ end }}
+            - --data-dir=/var/lib/etcd/data
             - --listen-client-urls={{ $scheme }}://0.0.0.0:2379
             - --advertise-client-urls={{ $scheme }}://$(POD_NAME).{{ $name }}-peers.{{ .Release.Namespace }}.svc:2379
             - --listen-peer-urls={{ $scheme }}://0.0.0.0:2380
@@ -124,7 +128,7 @@ spec:
           {{- include "everstep.containerSecurity" . | nindent 10 }}
           resources: {{- toYaml .Values.etcd.resources | nindent 12 }}
           volumeMounts:
-            - name: data
+            - name: {{ $volume }}
               mountPath: /var/lib/etcd
       {{- if $tls }}
             - name: etcd-tls
@@ -137,7 +141,7 @@ spec:
       {{- end }}
   volumeClaimTemplates:
     - metadata:
-        name: data
+        name: {{ $volume }}
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.etcd.storageClass }}

@@ -6,6 +6,9 @@ kind: ServiceAccount
 metadata:
   name: {{ $name }}
   labels: {{- $labels | nindent 4 }}
+  {{- with .Values.pods.serviceAccountAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 automountServiceAccountToken: false
 {{- if include "everstep.hasApiAccess" . }}
 ---

@@ -96,3 +96,10 @@ def test_every_pod_mounts_the_certificate(own: str) -> None:
             "volumes"
         ]
         assert MOUNT in {each["mountPath"] for each in spec["containers"][0]["volumeMounts"]}
+
+
+def test_switching_tls_or_the_certificate_changes_an_immutable_field(found: list[Object]) -> None:
+    plain = objects(merged(VALUES, {"etcd": {"tls": "never"}}))
+    old, new = (find(each, "StatefulSet", "-etcd")["spec"] for each in (plain, found))
+    assert old["volumeClaimTemplates"] != new["volumeClaimTemplates"]
+    assert find(found, "Secret", "-etcd-tls")["immutable"]

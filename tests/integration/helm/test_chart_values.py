@@ -92,3 +92,16 @@ def test_the_notes_warn_of_values_that_do_not_work(changes: Values, message: str
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_the_examples_give_no_warning(name: str) -> None:
     assert warnings(example(name)) == []
+
+
+def test_a_secondary_network_gives_a_warning_until_snapshots_have_a_named_one() -> None:
+    values = merged(MEGATRON, {"pods": {"annotations": {"k8s.v1.cni.cncf.io/networks": "roce"}}})
+    (warning,) = warnings(values)
+    assert "job.cluster.snapshot_network" in warning
+    assert not warnings(merged(values, {"job": {"cluster": {"snapshot_network": "eth0"}}}))
+
+
+def test_the_upgrade_hook_has_the_cloud_identity_that_mounts_the_volumes() -> None:
+    identity = {"eks.amazonaws.com/role-arn": "training"}
+    found = objects(merged(MEGATRON, {"pods": {"serviceAccountAnnotations": identity}}))
+    assert find(found, "ServiceAccount", "-upgrade")["metadata"]["annotations"] == identity
