@@ -31,7 +31,8 @@ def upgrade(
     pods are replaced. A job that is not training starts again with the new file.
 
     The exit code is 2 if the change was refused and 4 if it was reverted. The job keeps training in
-    both cases. It is 6 if the job or the API server did not answer.
+    both cases. It is also 4 if the save for a new image failed, and 6 if the job or the API server
+    did not answer.
     """
     import asyncio
 

@@ -103,8 +103,15 @@ class Upgrade:
             typer.echo(f"Job {name} saves a checkpoint, and restarts with the image {self.image}.")
             reason = f"the image changes to {self.image}"
             await request_stop(store, name, StopRequested(reason, save=True, by_user=True))
-            await wait_until_over(store, name)
+            stop = await wait_until_over(store, name)
             await self._restart(store)
+            if stop.outcome not in ("saved", "completed"):
+                typer.echo(
+                    f"The job did not end with a save ({stop.reason}). It restarts with the new "
+                    "image, but may repeat the steps since its previous checkpoint.",
+                    err=True,
+                )
+                return ExitCode.FAILED
         elif request is None:
             typer.echo(f"Job {name} already has these settings.")
         return ExitCode.COMPLETED

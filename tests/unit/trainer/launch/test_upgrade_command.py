@@ -38,6 +38,7 @@ class Cluster:
     def __init__(self, monkeypatch):
         self.store, self.outcome = MemoryStore(), ExitCode.COMPLETED
         self.requests, self.replaced, self.stops = [], [], []
+        self.ending = "saved"
         self.config = SimpleNamespace(
             checkpoint=SimpleNamespace(is_on=True),
             train=RunConfig.model_fields["train"].annotation.model_construct(),
@@ -61,7 +62,7 @@ class Cluster:
 
     async def _stop(self, _store, _job, request):
         self.stops.append(request)
-        await self.end(request, Stop(request.reason, "saved"))
+        await self.end(request, Stop(request.reason, self.ending))
 
     async def end(self, *messages):
         for message in messages:
@@ -115,6 +116,13 @@ def test_a_refusal_is_sent_to_the_job_which_keeps_training(cluster, change, save
     assert cluster.upgrade(file(change), "new") == ExitCode.REFUSED
     assert problem in cluster.requests[0].problem
     assert not cluster.stops and not cluster.replaced
+
+
+def test_an_upgrade_fails_if_the_save_for_a_new_image_failed(cluster, capsys):
+    cluster.ending = "interrupted"
+    assert cluster.upgrade(file(), "new") == ExitCode.FAILED
+    assert "may repeat the steps" in capsys.readouterr().err
+    assert cluster.replaced == ["controllers", "agents"]
 
 
 def test_an_upgrade_restarts_a_failed_job_with_the_new_file(cluster):
