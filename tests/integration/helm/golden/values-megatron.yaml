@@ -11,7 +11,7 @@ To follow failures, plans and recoveries:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
   kubectl -n prod get events --watch --field-selector source=everstep
 
-To change flags or the image, edit the values and run `helm upgrade`. To see what the job made of it:
+To change flags or the image, edit the values and run `helm upgrade`. If it fails, this says why:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=upgrade
 
 Uninstalling the release keeps the PersistentVolumeClaim team-data and its checkpoints.
@@ -759,7 +759,7 @@ metadata:
     app.kubernetes.io/component: upgrade
   annotations:
     helm.sh/hook: post-upgrade,post-rollback
-    helm.sh/hook-delete-policy: before-hook-creation
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 spec:
   ttlSecondsAfterFinished: 300
