@@ -18,8 +18,6 @@ from urllib.request import urlopen
 import psutil
 from kubernetes import client
 
-from tests.e2e.jobs.paced import PACED
-
 # These stay the machine's own, since the checkout or the test's files may be in them.
 NOT_MOUNTED = ("/tmp", "/dev/shm")
 ETCD_MEMBERS = 3
@@ -28,7 +26,8 @@ ETCD_MEMBERS = 3
 class Runtime:
     """What all pods share. Their logs and volumes are in `files`."""
 
-    def __init__(self, cluster, files, environment):
+    def __init__(self, cluster, files, environment, everstep):
+        self.everstep = everstep
         self.cluster, self.files, self.environment = cluster, files, environment
         self.core = client.CoreV1Api(cluster.connect())
         self._hosts, self._claims = {}, {}
@@ -92,12 +91,12 @@ class Container:
                 start_new_session=True,
             )
 
-    def exec(self, *command):
+    def exec(self, *command, exit_codes=(0,)):
         """Run another command in the container, and return its output."""
         done = subprocess.run(
             self._command(command), env=self._environment, capture_output=True, text=True
         )
-        assert done.returncode == 0, done.stdout + done.stderr
+        assert done.returncode in exit_codes, done.stdout + done.stderr
         return done.stdout
 
     def kill(self):
@@ -184,7 +183,7 @@ class Container:
             return re.sub(r"\$\((\w+)\)", lambda it: self._environment.get(it[1], it[0]), word)
 
         first, *rest = (self._translate(expand(word)) for word in words)
-        return [*(PACED if first == "everstep" else [first]), *rest]
+        return [*(self._runtime.everstep if first == "everstep" else [first]), *rest]
 
     def _translate(self, text):
         for path, folder in self._folders.items():

@@ -26,24 +26,25 @@ class Release:
         self._reader, self._stats = RunReader(self.run_dir), JobStats()
         (kubelet.files / "helm").symlink_to(CHART.parent)
 
-    def run(self, command, *more):
+    def run(self, command, *more, **options):
         """Run a command that the manual has word for word, and return its output."""
         assert command in MANUAL
         folder = self.kubelet.files
         (folder / "job-values.yaml").write_text(yaml.safe_dump(self.values))
         match [*shlex.split(command), *more]:
             case ["kubectl", "exec", "deploy/run1-controller", "--", *words]:
-                return self.exec(*words)
+                return self.exec(*words, **options)
             case [program, *words]:
                 return getattr(self.cluster, program)(*words, cwd=folder)
 
-    def exec(self, *command):
+    def exec(self, *command, **options):
         """Stand in for `kubectl exec`, which needs a real kubelet."""
-        return self.kubelet.containers("run1-controller")[0].exec(*command)
+        return self.kubelet.containers("run1-controller")[0].exec(*command, **options)
 
     def printed_status(self):
         command = "kubectl exec deploy/run1-controller -- everstep status /data/everstep/run1"
-        return json.loads(self.run(command, "--json"))
+        # The exit code is 1 while a GPU is missing.
+        return json.loads(self.run(command, "--json", exit_codes=(0, 1)))
 
     def status(self):
         """The same status without the cost of a process."""

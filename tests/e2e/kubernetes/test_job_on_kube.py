@@ -21,9 +21,12 @@ from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.jobs.launcher import EVERSTEP, FOUR_WORKERS, ONE_PIECE, Run, run_job, wait_for
+from tests.e2e.jobs.paced import PACED
 from tests.e2e.kubernetes.cluster import Cluster
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.integration.helm.charts import CHART, Values, merged
+
+pytestmark = pytest.mark.chaos
 
 NAMESPACE = "training"
 MACHINES = ("a", "b", "c")
@@ -111,7 +114,7 @@ def job(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         "agent": {"deviceResource": "", "resources": {}},
         "controller": {"resources": {}},
     }
-    kubelet = Kubelet(cluster, MACHINES, folder)
+    kubelet = Kubelet(cluster, MACHINES, folder, everstep=PACED)
     try:
         with kubelet.serving():
             cluster.helm("-n", NAMESPACE, "install", "run1", CHART, values=values)

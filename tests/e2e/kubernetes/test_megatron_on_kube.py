@@ -1,0 +1,147 @@
+"""A job on Megatron's loop, installed as the manual says, goes through a cluster's daily events.
+
+The tests share the job and run in order. It has two pods with two emulated GPUs each, the bundled
+etcd, and a third node for a pod that has to move.
+"""
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.release import FIRST_VALUES, WAIT_SECONDS, Release
+from tests.e2e.monitoring.panels import check_panels
+from tests.e2e.monitoring.servers import scraping
+from tests.emulator.build import ROOT
+from tests.emulator.environment import variables
+from tests.gpu.conftest import _emulator  # noqa: F401
+
+INSTALL = "helm install run1 helm/everstep -f job-values.yaml"
+UPGRADE = "helm upgrade run1 helm/everstep -f job-values.yaml --timeout 30m"
+TIMEOUT = f"--timeout={WAIT_SECONDS}s"
+PODS = "run1-agent", "run1-controller", "run1-etcd"
+EXAMPLE = shlex.split((ROOT / "examples/megatron_script/args.txt").read_text(), comments=True)
+VALUES = FIRST_VALUES | {
+    "nodes": 2,
+    "gpusPerNode": 2,
+    "script": str(Path(__file__).with_name("pretrain_paced.py")),
+    "args": f"""{shlex.join(EXAMPLE)} --num-layers 1 --micro-batch-size 1 --global-batch-size 4
+        --train-iters 100000 --lr-decay-style constant
+        --save /data/checkpoints --load /data/checkpoints --save-interval 100000""",
+    "job": {
+        # The burn-in would take minutes on a CPU.
+        "health": {"burn_in": "off"},
+        # For so small a model, dropping the replica would be faster.
+        "megatron": {"damaged_replicas": "guest", "network_gbps": 1e12},
+    },
+}
+
+
+def gpus_of(pod):
+    """The variables that give a pod the GPUs it asks for. The others get no driver."""
+    limits = pod["spec"]["containers"][0]["resources"].get("limits", {})
+    gpus = int(limits.get("nvidia.com/gpu", 0))
+    return variables(gpus) if gpus else {}
+
+
+@pytest.fixture(scope="module")
+def installed(cluster, tmp_path_factory):
+    cluster.make_volumes(7)
+    claim = {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": VALUES["volume"]["claim"]},
+        "spec": {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Ti"}}},
+    }
+    cluster.kubectl("create", "-f", "-", input=json.dumps(claim))
+    cluster.kubectl("label", "ns", "default", "pod-security.kubernetes.io/enforce=restricted")
+    files = tmp_path_factory.mktemp("megatron")
+    with Kubelet(cluster, ("a", "b", "c"), files, gpus=2, environment=gpus_of).serving() as kubelet:
+        release = Release(cluster, kubelet, dict(VALUES))
+        release.run(INSTALL)
+        release.wait_for_steps(2, 2)
+        yield release
+
+
+@pytest.fixture
+def job(installed):
+    """The job. No test may lose a committed step, or outlast a pod's grace period."""
+    before = installed.steps()
+    yield installed
+    steps = installed.steps()
+    assert steps[: len(before)] == before
+    assert [line["step"] for line in steps] == [*range(len(steps))]
+    assert not any(plan["lost_steps"] for plan in installed.entries("plan"))
+    assert not any(entry["steps"] for entry in installed.entries("taken_back"))
+    # In an uninstall, etcd's leader waits in vain to hand over to members that also exit.
+    assert not [pod for pod in installed.kubelet.killed if "etcd" not in pod]
+
+
+def learning_rates(job):
+    """The learning rate of each iteration, from Megatron's own lines in the pods' logs."""
+    line = r"iteration +(\d+)/.*learning rate: (\S+)"
+    found = re.findall(line, job.kubelet.logs("run1-agent"))
+    return [float(rate) for _, rate in sorted(found, key=lambda each: int(each[0]))]
+
+
+def test_a_deleted_pod_is_replaced(job):
+    job.cluster.kubectl("delete", "pod", "run1-agent-0", TIMEOUT)
+    job.wait_for_steps(2, 2)
+    assert job.entries("drained")[-1]["node"] == 0
+    assert not job.status().failures
+
+
+def test_the_pod_of_a_drained_node_moves_to_another(job):
+    node = job.node_of("run1-agent-1")
+    job.run("kubectl drain", node, "--delete-emptydir-data", TIMEOUT)
+    job.wait_for_steps(2, 2)
+    assert job.node_of("run1-agent-1") != node
+    assert not job.status().failures
+    job.cluster.kubectl("uncordon", node)
+
+
+def test_a_replica_that_loses_a_gpu_continues_at_reduced_tp(job):
+    fault = "sigkill", "--slot=1.1", "--phase=backward"
+    job.exec("everstep", "inject", "/data/everstep/run1", *fault, "--yes")
+    job.wait_for_steps(2, 1)
+    assert len(job.status().guests) == len(job.status().failures) == 1
+
+
+def test_the_failure_is_in_the_controllers_logs_and_in_an_event(job):
+    (lost,) = job.status().lost_gpus
+    assert lost.device in job.kubelet.logs("run1-controller")
+    ask = "kubectl get events --field-selector source=everstep"
+    job.wait_until(lambda: {"Failure", "Planned", "Training"} <= {*job.run(ask).split()})
+
+
+def test_the_panels_agree_with_the_status(job, tmp_path):
+    targets = [
+        f"{container.address}:{container.spec['ports'][0]['containerPort']}"
+        for container in job.kubelet.containers(("run1-controller", "run1-agent"))
+    ]
+    with scraping(tmp_path, targets) as prometheus:
+        assert check_panels(prometheus, job.printed_status, WAIT_SECONDS)["Step"] > 0
+
+
+def test_an_upgrade_changes_the_learning_rate_in_the_same_pods(job):
+    pods = job.kubelet.containers("run1-agent")
+    assert learning_rates(job)[-1] == 3e-3
+    job.values["args"] = job.values["args"].replace("--lr 3e-3", "--lr 1e-3")
+    job.run(UPGRADE)
+    assert job.entries("update_applied")
+    job.wait_until(lambda: learning_rates(job)[-1] == 1e-3)
+    assert job.kubelet.containers("run1-agent") == pods
+
+
+def test_a_new_install_continues_after_the_last_step_before_the_uninstall(job):
+    job.run("helm uninstall run1")
+    job.wait_until(lambda: not job.kubelet.containers(PODS))
+    steps, rate = job.steps(), learning_rates(job)[-1]
+    job.run(INSTALL)
+    job.wait_for_steps(2, 2)
+    assert job.entries("plan")[-1]["resume_step"] >= len(steps)
+    assert job.steps()[: len(steps)] == steps
+    assert learning_rates(job)[-1] == rate
