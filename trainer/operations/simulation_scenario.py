@@ -14,10 +14,10 @@ from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.simulation.failures import PRESETS, Poisson, Trace
 from everstep.elastic.simulation.policies import why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
-from everstep.elastic.simulation.traces import read_trace
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.operations.failure_traces.reader import decode_trace, read_trace
 
 STATE_BYTES_PER_GIB = 750 * 10**6
 """What the training state may take of a GPU where activations are not counted: 60 GB of 80 GiB."""
@@ -69,7 +69,7 @@ def failures_of(
         )
     if rate is not None:
         raise ValueError("--rate: A trace has its own failure rate. Remove this option.")
-    text = Path(name).read_text(encoding="utf-8-sig", errors="replace")
+    text = decode_trace(Path(name).read_bytes(), name)
     return replace(read_trace(text, name, nodes, days), replayed=replay)
 
 

@@ -1,0 +1,1 @@
+"""Reads failure traces, in InfiniteHBD's JSON format or as CSV."""
