@@ -67,7 +67,8 @@ class SnapshotSchedule:
         self._pace = Pace(assignment.config.megatron.max_snapshot_overhead)
         self.cost = SnapshotCost()
         self._note = NetworkNote(assignment)
-        self._votes_on_cost = self._lacks_memory = False
+        self._votes_on_cost = False
+        self._lacks_memory_since: int | None = None
         self._reported: SnapshotInterval | None = None
         self._why_none = ""
         self._objection = ""
@@ -100,11 +101,10 @@ class SnapshotSchedule:
         if self._snapshots is not None:
             self._snapshots.problem = why
 
-    @property
-    def wants_checkpoint(self) -> bool:
-        """Whether to save now, because no new snapshot will replace the loaded one."""
-        is_first = self._done() == self._assignment.plan.resume_step
-        return self._lacks_memory and is_first and self._assignment.snapshots.restore is not None
+    def wants_checkpoint(self, newest_saved: int) -> bool:
+        """Return whether to save now, because no new snapshot will replace the loaded one."""
+        since, restore = self._lacks_memory_since, self._assignment.snapshots.restore
+        return restore is not None and since is not None and newest_saved <= since
 
     # Host memory.
 
@@ -120,8 +120,13 @@ class SnapshotSchedule:
         if at_first < later:
             self._commits.most_slots = 1
 
-    def _use_freed_memory(self) -> None:
-        """Add the buffers for which there was no room beside the loaded snapshot."""
+    def use_freed_memory(self) -> None:
+        """Add the buffers for which there was no room beside the loaded snapshot, once it is gone.
+
+        If there is still no room, this turns snapshots off. All ranks must call it.
+        """
+        if self._commits.most_slots >= self._pace.slots or self._commits.committed is None:
+            return
         # The kernel may take longer to free it than a step may last.
         with self._watch.during(Activity.SAVING):
             self._use_slots(self._memory.agree_after_release(self._pace.slots))
@@ -130,7 +135,7 @@ class SnapshotSchedule:
     def _use_slots(self, slots: int) -> None:
         self._commits.most_slots = self._pace.slots = slots or SLOTS
         if not slots:
-            self._lacks_memory, problem = True, self._memory.problem
+            self._lacks_memory_since, problem = self._done(), self._memory.problem
             self.rule_out(problem or "another node lacks host memory", reports=bool(problem))
             if self._snapshots is not None:
                 self._snapshots.are_on = False
@@ -194,8 +199,7 @@ class SnapshotSchedule:
         """Start a snapshot of the newest step, and return False if no buffer is free for it."""
         assert self._snapshots is not None
         step = self._done()
-        if self._commits.most_slots < self._pace.slots and self._commits.committed is not None:
-            self._use_freed_memory()
+        self.use_freed_memory()
         slot = self._commits.take_slot(step)
         if slot is not None and self._snapshots.are_on:
             with self.cost.starting():

@@ -341,6 +341,10 @@ class Steps:
         agreed = self._count_vote()
         if self._snapshots.are_on and (step >= self._next_audit or self._saves.newest == step):
             self._audit()
+        if PAUSE in agreed and not (is_last or EXIT in agreed):
+            # Either may turn snapshots off, and the pause then needs a checkpoint.
+            self.commit_pending()
+            self._schedule.use_freed_memory()
         needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
@@ -359,7 +363,6 @@ class Steps:
         if self._saves.unfinalized and not self._loop.is_saving:
             self._finalize()
         if PAUSE in agreed:
-            self.commit_pending()
             self._schedule.take()
             if self._check.may_repeat_last_step and not needs_checkpoint:
                 self._snapshots.wait()
@@ -440,7 +443,8 @@ class Steps:
         words, request = self._schedule.ballot(may_delay=may_delay), self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
-        words += [PAUSE] * self._wants_pause + [SAVE] * self._schedule.wants_checkpoint
+        words += [PAUSE] * self._wants_pause
+        words += [SAVE] * self._schedule.wants_checkpoint(self._saves.newest)
         self._votes_cast += 1
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",
