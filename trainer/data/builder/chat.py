@@ -9,6 +9,7 @@ checked for each answer.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +19,13 @@ import numpy.typing as npt
 
 from everstep.elastic.config.limits import MOST_INDEX_BYTES, read_json, read_limited
 from everstep.elastic.config.paths import located
+from everstep.trainer.data.builder.messages import (
+    InvalidChat,
+    Message,
+    decoded,
+    messages_of,
+    with_parsed_arguments,
+)
 from everstep.trainer.data.builder.readers import Broken, Conversation
 from everstep.trainer.data.builder.tokenizers import HuggingFace, tokenizer_file
 from everstep.trainer.data.errors import DataError
@@ -89,10 +97,10 @@ class Chat:
         """Return a conversation's token ids and loss mask, or `Broken` if it is invalid."""
         from jinja2 import TemplateSyntaxError
 
-        if problem := _problem_of(conversation.messages):
-            return conversation.broken(problem)
         try:
             ids, marks = self._encode(conversation)
+        except InvalidChat as error:
+            return conversation.broken(str(error))
         except _Unmarked as error:
             problem = f"the chat template cannot mark the answers, because {error}"
             return conversation.broken(problem, OTHER_TEMPLATE)
@@ -107,16 +115,18 @@ class Chat:
         return ids, marks
 
     def _encode(self, conversation: Conversation) -> tuple[list[int], Marks]:
-        # In a Parquet table, every message has every field.
-        messages = [{k: v for k, v in e.items() if v is not None} for e in conversation.messages]
-        text = self._template.with_tools if conversation.tools else self._template.text
-        options = {"tools": conversation.tools or None, "chat_template": text}
+        tools = decoded(conversation.tools, "'tools'")
+        text = self._template.with_tools if tools else self._template.text
+        options: dict[str, Any] = {"tools": tools or None, "chat_template": text}
         options |= self._template.special_tokens
+        messages = messages_of(conversation.messages, conversation.system, text)
+        if any("tool_calls" in message for message in messages):
+            messages = self._with_rendered_calls(messages, options)
         if GENERATION.search(text):
             found = self._tokenizer.apply_chat_template(
                 messages, return_dict=True, return_assistant_tokens_mask=True, **options
             )
-            marks = np.array(found["assistant_masks"], np.bool_)
+            marks = _weighted(np.array(found["assistant_masks"], np.bool_), messages)
         else:
             whole, answers = self._answers(messages, options)
             found = self._tokenizer(whole, add_special_tokens=False, return_offsets_mapping=True)
@@ -130,20 +140,67 @@ class Chat:
             raise _Unmarked("it marks no token of this conversation")
         return found["input_ids"], marks
 
+    def _render(self, messages: list[Message], options: dict[str, Any]) -> str:
+        text: str = self._tokenizer.apply_chat_template(messages, tokenize=False, **options)
+        return text
+
+    def _with_rendered_calls(
+        self, messages: list[Message], options: dict[str, Any]
+    ) -> list[Message]:
+        """Return the messages in a form whose tool calls the template renders. Raises InvalidChat.
+
+        Most templates expect the arguments as an object, and some expect OpenAI's form, which has
+        a string of JSON and a content of null.
+        """
+        parsed, openai = list(messages), list(messages)
+        for index, message in enumerate(messages):
+            if calls := message.get("tool_calls"):
+                parsed[index] = message | {"tool_calls": list(map(with_parsed_arguments, calls))}
+                openai[index] = message | {"content": message["content"] or None}
+        usable: list[list[Message]] = []
+        errors: list[Exception] = []
+        for form in (parsed, messages, openai):
+            try:
+                text = self._render(form, options)
+                self._check_calls(form, text, options)
+            except Exception as error:
+                errors.append(error)
+                continue
+            # A template that expects a string prints an object in Python's syntax.
+            if "{'" not in text:
+                return form
+            usable.append(form)
+        if not usable:
+            raise errors[0]
+        return min(usable, key=lambda form: self._render(form, options).count("{'"))
+
+    def _check_calls(self, messages: list[Message], text: str, options: dict[str, Any]) -> None:
+        """Raise InvalidChat if `text` stays the same without some message's last tool call."""
+        for index, message in enumerate(messages):
+            if not (calls := message.get("tool_calls")):
+                continue
+            fewer, is_ignored = list(messages), False
+            fewer[index] = message | {"tool_calls": calls[:-1], "function_call": None}
+            # A template that fails without the call does read it.
+            with suppress(Exception):
+                is_ignored = self._render(fewer, options) == text
+            if is_ignored:
+                raise InvalidChat(
+                    f"the chat template ignores a tool call of message {index + 1}. To train on "
+                    "it, give --chat-template FILE with a template that renders all 'tool_calls'"
+                )
+
     def _answers(
-        self, messages: list[dict[str, Any]], options: dict[str, Any]
+        self, messages: list[Message], options: dict[str, Any]
     ) -> tuple[str, list[tuple[int, int]]]:
-        """Render a conversation, and return the text and each assistant turn's character range."""
+        """Render a conversation, and return the text and the character ranges that have a loss."""
 
         def rendered(count: int, prompts: bool = False) -> str:
-            text: str = self._tokenizer.apply_chat_template(
-                messages[:count], tokenize=False, add_generation_prompt=prompts, **options
-            )
-            return text
+            return self._render(messages[:count], options | {"add_generation_prompt": prompts})
 
         whole, answers = rendered(len(messages)), []
         for number, message in enumerate(messages[1:], start=2):
-            if message["role"] != "assistant":
+            if message["role"] != "assistant" or not message["weight"]:
                 continue
             prompt = rendered(number - 1, prompts=True)
             answered = whole if number == len(messages) else rendered(number)
@@ -164,20 +221,17 @@ class _Unmarked(Exception):
     """Raised when a chat template does not reveal which tokens belong to the assistant's turns."""
 
 
-def _problem_of(messages: list[Any]) -> str | None:
-    for number, message in enumerate(messages, start=1):
-        if not isinstance(message, dict) or not isinstance(message.get("role"), str):
-            return f"message {number} needs a 'role' and a 'content', but is {message!r:.80}"
-        content = message.get("content")
-        if not isinstance(content, str) and not (content is None and message.get("tool_calls")):
-            return f"the 'content' of message {number} must be a string, but is {content!r:.80}"
-    if not any(
-        message["role"] == "assistant" and (message.get("tool_calls") or message["content"].strip())
-        for message in messages[1:]
-    ):
-        roles = [message["role"] for message in messages]
-        return (
-            "the conversation has no answer, that is, no non-empty 'assistant' message "
-            f"after the first message (its roles are {roles!s:.200})"
+def _weighted(marks: Marks, messages: list[Message]) -> Marks:
+    """Remove the answers of weight 0 from the mask of a template's generation blocks."""
+    weights = [message["weight"] for message in messages if message["role"] == "assistant"]
+    if all(weights):
+        return marks
+    blocks = np.flatnonzero(np.diff(np.pad(marks, 1))).reshape(-1, 2).tolist()
+    if len(blocks) != len(weights):
+        raise _Unmarked(
+            f"a 'weight' of 0 needs one separate generation block for each of the {len(weights)} "
+            f"answers, and it has {len(blocks)}"
         )
-    return None
+    for (start, stop), weight in zip(blocks, weights, strict=True):
+        marks[start:stop] = weight
+    return marks

@@ -27,6 +27,7 @@ import numpy as np
 
 from everstep.elastic.linux.system_calls import end_with
 from everstep.trainer.data.builder.chat import read_template
+from everstep.trainer.data.builder.messages import MESSAGES
 from everstep.trainer.data.builder.part import (
     PartRecord,
     Rules,
@@ -36,7 +37,7 @@ from everstep.trainer.data.builder.part import (
     plan_parts,
     token_type,
 )
-from everstep.trainer.data.builder.readers import MESSAGES, field_of
+from everstep.trainer.data.builder.readers import field_of
 from everstep.trainer.data.builder.tokenizers import (
     absolute_name,
     digest_of,
@@ -153,7 +154,7 @@ def _resolved(rules: Rules, paths: Sequence[Path]) -> Rules:
     if field.is_chat:
         if kind != "hf":
             raise DataError(
-                f"{first} has conversations under {field.key!r}, but the tokenizer "
+                f"{first} has conversations, but the tokenizer "
                 f"{rules.tokenizer} has no chat template. Give the model's tokenizer with "
                 "--tokenizer hf:OWNER/NAME or hf:FOLDER."
             )

@@ -22,6 +22,7 @@ from everstep.elastic.config.limits import (
     too_deep_json,
     too_many_json_values,
 )
+from everstep.trainer.data.builder.messages import MESSAGES, RECORD_KEYS, InvalidChat, chat_of
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import HEAD_BYTES, KINDS, InputFile, source_of
 
@@ -31,7 +32,6 @@ NO_TEXT: Final = re.compile("[\0\udc80-\udcff]")
 BOM: Final = "\ufeff"
 """The byte-order mark, which concatenated files also have in the middle."""
 TOO_LONG: Final = f"the record is longer than the limit of {MOST_RECORD_BYTES // MIB} MiB"
-MESSAGES: Final = "messages"
 CHAT_KINDS: Final = ("jsonl", "json", "parquet")
 FIRST_RECORDS: Final = 20
 """The number of records that are read to detect whether a file has texts or conversations."""
@@ -59,10 +59,11 @@ class Broken:
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """The unvalidated `messages` and `tools` of a chat record, with its position in the file."""
+    """The unvalidated messages, tools and system prompt of a record, with its place in the file."""
 
     messages: list[Any]
     tools: Any
+    system: Any
     place: str
     byte: int | None = None
 
@@ -105,7 +106,7 @@ def documents(
 def field_of(path: Path, kind: str | None, key: str) -> Field:
     """Detect whether the first valid record of a file has a text or a conversation under `key`.
 
-    With the default key, conversations are also found under MESSAGES.
+    With the default key, conversations are also found in any format that `chat_of` knows.
     """
     best, records = Field(key), FIRST_RECORDS
     for field in (best, Field(key, True), Field(MESSAGES if key == "text" else key, True)):
@@ -196,14 +197,16 @@ def _content(record: object, field: Field, place: str) -> Record:
     if not isinstance(record, dict):
         return Broken(f"{place}: the record is not a JSON object")
     key = field.key
+    if field.is_chat:
+        try:
+            return Conversation(*chat_of(record, key), place)
+        except InvalidChat as error:
+            return Broken(f"{place}: {error}")
     if key not in record:
         return Broken(f"{place}: the record has no key {key!r} (--key), only {[*record]!s:.200}")
     text = record[key]
-    if field.is_chat and isinstance(text, list) and (key == MESSAGES or dict in map(type, text)):
-        return Conversation(text, record.get("tools"), place)
-    if field.is_chat or not isinstance(text, str):
-        expected = "a list of messages" if field.is_chat else "a string"
-        return Broken(f"{place}: {key!r} (--key) must be {expected}, but is {text!r:.80}")
+    if not isinstance(text, str):
+        return Broken(f"{place}: {key!r} (--key) must be a string, but is {text!r:.80}")
     # JSON may contain unpaired surrogates, which are not valid text.
     return text if text.isascii() else text.encode(errors="replace").decode().lstrip(BOM)
 
@@ -215,9 +218,25 @@ def _values(source: InputFile, field: Field) -> Iterator[Record]:
         import ijson
 
         events = _LimitedJson(text, item_depth=1 if prefix else 0).events(use_float=field.is_chat)
-        for number, value in enumerate(ijson.items(ijson.parse(events), prefix), start=1):
-            record = {field.key: value} if isinstance(value, str) else value
-            yield _content(record, field, f"item {number}")
+        try:
+            for number, value in enumerate(ijson.items(ijson.parse(events), prefix), start=1):
+                record = {field.key: value} if isinstance(value, str) else value
+                yield _content(record, field, f"item {number}")
+        except ijson.JSONError as error:
+            raise ValueError(f"{_place_of_error(source) if prefix else ''}{error}") from None
+
+
+def _place_of_error(source: InputFile) -> str:
+    """Return the line of a syntax error, which ijson does not report, if the file is small."""
+    with source.text() as file:
+        text = file.read(MOST_RECORD_BYTES)
+    with suppress(ValueError, LimitExceeded):
+        try:
+            if len(text) < MOST_RECORD_BYTES:
+                parse_json(text, MOST_RECORD_NESTING)
+        except json.JSONDecodeError as error:
+            return f"line {error.lineno}, column {error.colno}: "
+    return ""
 
 
 class _LimitedJson:
@@ -323,11 +342,20 @@ def _parquet(source: InputFile, field: Field) -> Iterator[Record]:
 
         table = ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
         names = table.schema_arrow.names
-        field = replace(field, key=names[_column(source, names, field.key)])
-        columns = [field.key, "tools"] if field.is_chat and "tools" in names else [field.key]
+        columns = [name for name in names if field.is_chat and name.strip().lower() in RECORD_KEYS]
+        if field.key != MESSAGES or not columns:
+            field = replace(field, key=names[_column(source, names, field.key)])
+            columns = list(dict.fromkeys([field.key, *columns]))
         batches = (batch.to_pylist() for batch in table.iter_batches(256, columns=columns))
         for number, row in enumerate(chain.from_iterable(batches), start=1):
-            yield _content(row, field, f"row {number}")
+            yield _content(_without_nulls(row) if field.is_chat else row, field, f"row {number}")
+
+
+def _without_nulls(value: object) -> object:
+    """Remove the nulls with which Parquet gives every tool call the arguments of all the others."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(inner) for key, inner in value.items() if inner is not None}
+    return list(map(_without_nulls, value)) if isinstance(value, list) else value
 
 
 def _column(source: InputFile, names: Sequence[str], key: str) -> int:

@@ -20,6 +20,14 @@ from tests.chat import END, MARKING, START, TEMPLATE, conversation, write_lines,
 transformers = pytest.importorskip("transformers")
 GOOD = conversation("1+1?", "2")
 RECORDS = [GOOD, conversation("Größe?", " 3 m\n", "Sure?", "Yes.", "Thanks")]
+CALL = {"name": "add", "arguments": {"a": 1}}
+OPENAI_CALL = {"name": "add", "arguments": '{"a": 1}'}
+
+
+def answered(**fields):
+    """GOOD, with other fields in its answer."""
+    question, answer = GOOD["messages"]
+    return {"messages": [question, answer | fields]}
 
 
 @pytest.fixture(autouse=True)
@@ -79,6 +87,72 @@ def test_other_formats_give_the_same():
         assert stored(f"set{number}") == stored()
 
 
+def of_transformers(messages, template=MARKING):
+    found = transformers.AutoTokenizer.from_pretrained("model").apply_chat_template(
+        messages, chat_template=template, return_assistant_tokens_mask=True
+    )
+    return found["input_ids"], found["assistant_masks"]
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        answered(role="Assistant "),
+        conversation([{"type": "text", "text": text} for text in ("1+", "1?")], ["2"]),
+        {"conversations": [{"from": "human", "value": "1+1?"}, {"from": "GPT", "value": "2"}]},
+        {"Prompt": "1+1?", "Completion": "2"},
+        {"prompt": GOOD["messages"][:1], "completion": GOOD["messages"][1:]},
+    ],
+)
+def test_every_record_format_gives_the_tokens_of_transformers(record):
+    build([record, GOOD, record | {"system": "Add."}])
+    instructed = [{"role": "system", "content": "Add."}, *GOOD["messages"]]
+    assert stored() == [of_transformers(GOOD["messages"])] * 2 + [of_transformers(instructed)]
+
+
+def test_a_syntax_error_in_a_json_array_is_named_with_its_line():
+    Path("a.json").write_text(f"[\n{json.dumps(GOOD)}\n{json.dumps(GOOD)}]")
+    assert "line 3, column 1" in build(None, file="a.json").stderr
+
+
+def test_parquet_has_prompts_and_completions_too():
+    import pyarrow.parquet
+
+    table = pyarrow.table({"prompt": ["1+1?"], "completion": ["2"]})
+    pyarrow.parquet.write_table(table, "a.parquet")
+    build(None, file="a.parquet")
+    assert stored() == [of_transformers(GOOD["messages"])]
+
+
+@pytest.mark.parametrize("template", [TEMPLATE, MARKING])
+def test_answers_of_weight_0_or_in_a_prompt_have_no_loss(template):
+    write_tokenizer(Path("model"), template)
+    plain = GOOD["messages"] * 2
+    weighted = answered(weight=0)["messages"] + answered(weight=1)["messages"]
+    build([{"messages": weighted}, {"prompt": plain[:3], "completion": plain[3:]}])
+    only_last = MARKING.replace("m.role == 'assistant'", "loop.last")
+    assert stored() == [of_transformers(plain, only_last)] * 2
+    write_tokenizer(Path("model"), only_last)
+    assert "generation block for each of the 2 answers" in build(None, out="other").stderr
+
+
+@pytest.mark.parametrize("arguments", ["{{ a | tojson }}", "{{ a }}", "{{ '' + a }}"])
+def test_tool_arguments_are_rendered_as_json_once(arguments):
+    Path("tools.jinja").write_text(
+        "Q{% for m in messages if m.tool_calls %}{% set a = m.tool_calls[0].function.arguments %}"
+        "{% generation %}" + arguments + "{% endgeneration %}{% endfor %}"
+    )
+    calls = [{"function": OPENAI_CALL}]
+    records = [
+        answered(content=None, tool_calls=calls),
+        answered(role="function_call", content=json.dumps(OPENAI_CALL)),
+        answered(content=None, tool_calls=calls * 2),
+    ]
+    assert "Skipped 1 broken" in build(records, "--chat-template tools.jinja --skip-broken").stdout
+    expected = 'Q{% generation %}{"a": 1}{% endgeneration %}'
+    assert stored() == [of_transformers(GOOD["messages"], expected)] * 2
+
+
 def test_the_template_gets_tools_and_their_calls():
     Path("tools.jinja").write_text(
         "{{ tools | tojson }}{% for m in messages %}{% if m.tool_calls %}{% generation %}"
@@ -100,8 +174,15 @@ def test_the_template_gets_tools_and_their_calls():
         (conversation("Anybody?"), "has no answer"),
         (conversation("Anybody?", " "), "has no answer"),
         ({"messages": []}, "has no answer"),
-        ({"messages": [{"from": "human", "value": "Hi"}]}, "message 1 needs a 'role'"),
-        (conversation("1+1?", 2), "the 'content' of message 2 must be a string, but is 2"),
+        ({"messages": [{"speaker": "human", "value": "Hi"}]}, "message 1 needs a 'role'"),
+        (conversation("1+1?", 2), "message 2 must be a string or a list of text parts, but is 2"),
+        (answered(content=[{"type": "image_url"}]), "part 1 of the 'content' of message 2"),
+        (answered(role="asistant"), "message 2 has the unknown role 'asistant'"),
+        (answered(weight=0.5), "must be 0 or 1, but is 0.5"),
+        (answered(weight=0), "every answer has a 'weight' of 0"),
+        (answered(content=None, tool_calls=[CALL]), "ignores a tool call of message 2"),
+        (answered(function_call=CALL), "ignores a tool call of message 2"),
+        ({"prompt": "Hi"}, "no 'prompt' with a 'completion'"),
         ({"messages": "Hi"}, "'messages' (--key) must be a list of messages, but is 'Hi'"),
         ({"txet": "Hi"}, "the record has no key 'messages'"),
         (conversation("Hi", "\ud800"), "the chat template fails on this conversation"),
