@@ -32,7 +32,8 @@ SlurmdParameters=config_overrides
 SlurmdTimeout=10
 ReturnToService=2
 KillWait=90
-NodeName=n[0-2] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{ports}] CPUs=2
+GresTypes=gpu
+NodeName=n[0-2] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{ports}] CPUs=2 {gres}
 PartitionName=main Nodes=ALL Default=YES
 """
 
@@ -129,14 +130,29 @@ def kill(processes):
 
 
 @pytest.fixture
-def slurm(tmp_path_factory):
+def has_gpus():
+    """Whether Slurm allocates one GPU on each node. A test module can override this."""
+    return False
+
+
+@pytest.fixture
+def slurm(tmp_path_factory, has_gpus):
     if os.geteuid() or not shutil.which("slurmctld"):
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
         give_up("needs root and make system-tools")
     folder = tmp_path_factory.mktemp("slurm")
     port, *ports = map(str, free_ports(4))
     settings = SETTINGS.format(
-        host=socket.gethostname().partition(".")[0], port=port, ports=",".join(ports), folder=folder
+        host=socket.gethostname().partition(".")[0],
+        port=port,
+        ports=",".join(ports),
+        folder=folder,
+        gres="Gres=gpu:1" if has_gpus else "",
+    )
+    # Slurm sets CUDA_VISIBLE_DEVICES only for GPUs that have a device file.
+    (folder / "gpu0").symlink_to(os.devnull)
+    (folder / "gres.conf").write_text(
+        f"Name=gpu File={folder}/gpu0 Flags=nvidia_gpu_env\n" if has_gpus else ""
     )
     (folder / "slurm.conf").write_text(settings)
     (folder / "munge.key-file").write_bytes(os.urandom(256))

@@ -79,6 +79,7 @@ def depose(slurm, job, node, start):
     return leading
 
 
+@pytest.mark.chaos
 def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     job = Job(tmp_path).write()
     number = submit(slurm, job, "-N", "2-3", "--time=60")

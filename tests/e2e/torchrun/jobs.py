@@ -18,9 +18,9 @@ SECONDS = 240.0
 SMALL = {"decay_steps": 100, "seq_length": 8}
 
 
-def until(happened, told=str):
+def until(happened, told=str, seconds=SECONDS):
     """What `happened` returns, once that is something. Slurm tells nobody of a change."""
-    deadline = time.monotonic() + SECONDS
+    deadline = time.monotonic() + seconds
     while not (found := happened()):
         assert time.monotonic() < deadline, told()
         time.sleep(0.25)

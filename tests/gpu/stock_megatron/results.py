@@ -6,6 +6,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 import torch
+from torch.distributed import checkpoint
 
 from tests.emulator.reports import Report
 from tests.emulator.trace import Operator
@@ -71,6 +72,19 @@ def write_rank(folder, rank, result):
 def read_run(folder, ranks, reports=()):
     files = (folder / f"rank-{rank}.pt" for rank in range(ranks))
     return Run(folder, [torch.load(each, weights_only=False) for each in files], list(reports))
+
+
+def saved_tensors(save, iteration):
+    """The tensors of one of Megatron's checkpoints, by name."""
+    reader = checkpoint.FileSystemReader(save / f"iter_{iteration:07}")
+    state = {
+        name: torch.zeros(each.size, dtype=each.properties.dtype)
+        for name, each in reader.read_metadata().state_dict_metadata.items()
+        if isinstance(each, checkpoint.TensorStorageMetadata)
+    }
+    checkpoint.load(state, storage_reader=reader, no_dist=True)
+    # As bytes, since the padding between parameters is NaN.
+    return {name: each.flatten().view(torch.uint8) for name, each in state.items()}
 
 
 def bit_differences(run, other, *, from_step=1):

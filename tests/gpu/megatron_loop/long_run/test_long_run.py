@@ -17,7 +17,6 @@ from pydoc_data.topics import topics
 import numpy as np
 import pytest
 import torch
-from torch.distributed import checkpoint
 
 from everstep.trainer.data.token_file import write_index
 from tests.emulator.build import ROOT
@@ -27,6 +26,7 @@ from tests.gpu.megatron_loop.long_run.cluster import PATIENCE_SECONDS, Cluster
 from tests.gpu.megatron_loop.test_on_several_hosts import environment
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import words
+from tests.gpu.stock_megatron.results import saved_tensors
 
 __all__ = ["environment"]
 
@@ -65,7 +65,7 @@ def test_job_ends_on_stock_weights_after_faults_of_every_kind(tmp_path, monkeypa
         cluster.cue("step_seconds", 0)
         assert cluster.ends() == [0, 0, 0], cluster.job.logs()
 
-        ours, stock = (tensors(tmp_path / each, steps) for each in ("saved", "stock/saved"))
+        ours, stock = (saved_tensors(tmp_path / each, steps) for each in ("saved", "stock/saved"))
         assert ours.keys() == stock.keys() and any("exp_avg" in name for name in stock)
         assert not [name for name in stock if not torch.equal(ours[name], stock[name])]
         lines = cluster.job.steps()
@@ -112,15 +112,3 @@ def run_torchrun(folder, command):
             timeout=2 * PATIENCE_SECONDS,
         )
     assert code == 0, log.read_text()[-4000:]
-
-
-def tensors(save, iteration):
-    reader = checkpoint.FileSystemReader(save / f"iter_{iteration:07}")
-    state = {
-        name: torch.zeros(each.size, dtype=each.properties.dtype)
-        for name, each in reader.read_metadata().state_dict_metadata.items()
-        if isinstance(each, checkpoint.TensorStorageMetadata)
-    }
-    checkpoint.load(state, storage_reader=reader, no_dist=True)
-    # As bytes, since the padding between parameters is NaN.
-    return {name: each.flatten().view(torch.uint8) for name, each in state.items()}

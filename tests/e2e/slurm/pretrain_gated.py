@@ -1,0 +1,20 @@
+"""pretrain_focal.py, whose ranks wait in step N for as long as a file `hold-N` exists."""
+
+import runpy
+import time
+from pathlib import Path
+
+from megatron.core.models.gpt import GPTModel
+from megatron.training.global_vars import get_train_state
+
+
+def forward(model, *given, **named):
+    step = get_train_state().iteration
+    while Path(f"hold-{step}").exists():
+        Path(f"reached-{step}").touch()
+        time.sleep(0.1)
+    return plain_forward(model, *given, **named)
+
+
+plain_forward, GPTModel.forward = GPTModel.forward, forward
+runpy.run_path(str(Path(__file__).parents[1] / "scripts/pretrain_focal.py"), run_name="__main__")

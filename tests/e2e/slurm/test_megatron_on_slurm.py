@@ -1,0 +1,103 @@
+"""The batch script of docs/slurm.md runs Megatron's loop under a real Slurm, on emulated GPUs.
+
+`make slurm-test` puts a recent Megatron on the path.
+"""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.jobs.launcher import EVERSTEP
+from tests.e2e.slurm.test_slurm import ends, start_again
+from tests.e2e.torchrun.jobs import Job, until
+from tests.emulator import reports
+from tests.emulator.build import ROOT
+from tests.emulator.environment import variables
+from tests.gpu.conftest import _emulator
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+from tests.gpu.stock_megatron.oracle import connections, run_stock, words
+from tests.gpu.stock_megatron.results import reports_beyond, saved_tensors
+
+__all__ = ["_emulator"]
+
+STEPS = 16
+FLAGS = (
+    SMALL,
+    TUNED,
+    LOCAL_LAYERS,
+    f"--train-iters {STEPS} --save-interval 100 --eval-interval 100",
+)
+# The burn-in would take a minute of a CPU, and a rank that the test holds must not count as hung.
+SETTINGS = "--set \"health.burn_in='off'\" --set health.progress_floor_seconds=600"
+
+
+@pytest.fixture
+def has_gpus():
+    return True
+
+
+def script_of_the_manual():
+    """The page's first block, for two nodes and a spare with one GPU each."""
+    script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
+    for old, new in {
+        "--nodes=32-34 --gpus-per-node=8": "--nodes=2-3 --gpus-per-node=1",
+        "--nnodes 32": f"--nnodes 2 {SETTINGS}",
+        "runs/gpt": "run",
+        "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),
+    }.items():
+        assert old in script
+        script = script.replace(old, new)
+    return script
+
+
+def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_path):
+    stock = run_stock(tmp_path / "stock", *FLAGS, "--save checkpoints", ranks=2)
+    job, reported = Job(tmp_path), tmp_path / "reports.jsonl"
+    slurm.environment |= variables(1) | connections()
+    slurm.environment |= {
+        "PATH": f"{EVERSTEP.parent}:{os.environ['PATH']}",
+        "ARGS": " ".join(words(*FLAGS)),
+        reports.VARIABLE: str(reported),
+    }
+    (tmp_path / "hold-4").touch()
+    (tmp_path / "hold-7").touch()
+    number = slurm("sbatch", "--parsable", input=script_of_the_manual(), cwd=tmp_path)
+    output = tmp_path / f"slurm-{number}.out"
+
+    def wait_for(happened):
+        # On a busy machine, three nodes take minutes to import Megatron.
+        until(lambda: happened() or slurm.job(number)["JobState"] == "FAILED", job.logs, 600)
+        assert happened(), job.logs()
+
+    wait_for(lambda: len({e["node"] for e in job.entries("workers_ready") if e["ready"]}) == 3)
+    wait_for(lambda: (tmp_path / "reached-4").exists() and job.steps())
+    # The first node runs the batch script. Either of the others may be the spare.
+    lost = max(int(worker[4]) for worker in job.entries("plan")[0]["slots"].values())
+    slurm.lose(lost)
+    (tmp_path / "hold-4").unlink()
+    wait_for((tmp_path / "reached-7").exists)
+    swap = job.entries("plan")[-1]
+    assert (swap["action"], swap["state_source"], swap["lost_steps"]) == ("SWAP_SPARE", "peers", 0)
+
+    # Slurm sends this signal before the time limit. The job then resumes without the lost node.
+    wait_for(lambda: slurm.state(lost).startswith("down"))
+    slurm("scancel", "--signal=USR1", number)
+    wait_for(lambda: "n0 received SIGUSR1" in output.read_text())
+    (tmp_path / "hold-7").unlink()
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    committed = len(job.steps())
+    start_again(slurm, number)
+    wait_for(lambda: len(job.steps()) > committed)
+    assert ends(slurm, job, number) == ("COMPLETED", "0:0", "1"), job.logs()
+
+    assert [each["outcome"] for each in job.entries("finish")] == ["saved", "completed"]
+    assert job.entries("plan")[-1]["resume_step"] == committed
+    assert not any(each["steps"] for each in job.entries("taken_back"))
+    assert [(line["step"], line["loss"]) for line in job.steps()] == [*enumerate(stock.losses)]
+    ours, theirs = (saved_tensors(each / "checkpoints", STEPS) for each in (tmp_path, stock.folder))
+    assert ours.keys() == theirs.keys() and any("exp_avg" in name for name in ours)
+    assert not [name for name in ours if not ours[name].equal(theirs[name])]
+    assert not reports_beyond(stock, reports.read_reports(reported))
+    assert "WARNING: The batch script" not in output.read_text()
