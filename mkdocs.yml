@@ -40,60 +40,62 @@ nav:
       - quickstart.md
       - verify.md
       - forks.md
-      - job-files.md
+      - workloads.md
+      - fine-tuning.md
+      - gpus.md
       - Comparison with other tools: comparison.md
-      - Examples:
-          - Overview: examples.md
-          - example-megatron_script.md
-          - example-job_file.md
-          - example-custom_model.md
-          - example-custom_training.md
-          - example-chat.md
-  - How-to guides:
-      - resume.md
-      - updates.md
-      - stages.md
-      - scaling.md
+      - simulate.md
+      - examples.md
+      - example-megatron_script.md
+  - Run on a cluster:
       - multi-node.md
       - slurm.md
       - kubernetes.md
-      - data.md
-      - models.md
-      - hugging-face.md
-      - fine-tuning.md
-      - user-code.md
+      - security.md
+  - Operate a job:
       - monitoring.md
       - throughput.md
       - faults.md
-      - simulate.md
+      - numerics.md
+      - updates.md
+      - scaling.md
+      - resume.md
+      - hugging-face.md
+  - Diagnose a problem:
       - troubleshooting.md
       - runbook.md
-  - Concepts:
+      - bad-nodes.md
+  - How recovery works:
       - fault-tolerance.md
       - in-place.md
-      - loops.md
       - reduced-tp.md
       - parallelism.md
       - hardware.md
-      - bad-nodes.md
-      - numerics.md
-      - security.md
       - architecture.md
   - Reference:
       - Commands: commands.md
       - Settings: settings.md
-      - Megatron-LM and torchtitan names: megatron-names.md
       - Python API: api.md
       - Metrics: metrics.md
       - Journal: journal.md
       - Fault kinds: fault-kinds.md
       - Controller protocol: protocol.md
       - run-directory.md
-      - workloads.md
       - families.md
-      - gpus.md
       - benchmarks.md
       - tested.md
       - glossary.md
       - development.md
       - changelog.md
+  - everstep's own loop:
+      - loops.md
+      - job-files.md
+      - models.md
+      - data.md
+      - stages.md
+      - user-code.md
+      - Megatron-LM and torchtitan names: megatron-names.md
+      - example-job_file.md
+      - example-custom_model.md
+      - example-custom_training.md
+      - example-chat.md
