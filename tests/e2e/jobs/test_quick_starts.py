@@ -33,22 +33,26 @@ NOT_RUN = {
     r"everstep megatron": "needs Megatron-LM and Python 3.12: tests/e2e/scripts",
     r"everstep verify": "needs GPUs: tests/gpu/megatron_loop/test_verify.py",
     r"everstep (inject|chaos|update|scale|status job.yaml)": "needs a running job, or minutes",
+    r"everstep (controller|agent|stop|drain|profile)": "needs an etcd, or a running job",
+    r"python -m deploy": "needs a checkout: tests/e2e/monitoring checks the rules",
     r"everstep rollback": "needs a run on Megatron's loop: tests/gpu/megatron_loop",
     r"everstep health": "depends on the devices of the host",
 }
 SLOW = r"everstep (run .*--faults|model check|script|sample|checkpoint export|data|plan configs/)"
 """These take ten seconds or more, and run with `make chaos`."""
+WHOLE = ("README.md", "faults.md", "monitoring.md", "multi-node.md", "resume.md")
+"""All blocks of these pages are checked, and not only the first."""
 
 
 def commands_of(page):
-    """All commands of the README, and those in the first block of another page that has any."""
+    """The commands in a page's first block that has any, or all those of a page in `WHOLE`."""
     text = re.sub(r" *\\\n *", " ", page.read_text(encoding="utf-8"))
     blocks = re.findall(r"^```(?:sh|diff)\n((?:.*\n)*?)```|((?:^    \S.*\n)+)", text, re.M)
     found = []
     for block in blocks:
         lines = (re.sub(r"^[ +]+| +#.*", "", line) for line in "".join(block).splitlines())
         found += [line for line in lines if re.match(PROGRAM, line)]
-        if found and page.name != "README.md":
+        if found and page.name not in WHOLE:
             break
     return found
 
@@ -125,7 +129,9 @@ def test_a_command_that_cannot_run_here_has_valid_options(page, line):
 
 
 def test_the_job_of_init_fits_the_nodes_of_the_torchrun_page():
-    line = parse(shlex.split(commands_of(ROOT / "docs/multi-node.md")[0])[1:], {})
+    commands = commands_of(ROOT / "docs/multi-node.md")
+    (command,) = (each for each in commands if "-m everstep job.yaml" in each)
+    line = parse(shlex.split(command)[1:], {})
     options, (module, config, *words) = line["options"], line["script"]
     assert (module, line["unknown"]) == ("everstep", [])
     own = get_command(app).commands["agent"].make_context("agent", [config, *words]).params
