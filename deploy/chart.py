@@ -22,7 +22,9 @@ from everstep.trainer.config.schema import json_schema
 CHART = Path(__file__).resolve().parents[1] / "helm" / "everstep"
 ADDED = ("store", "metrics")
 """The sections of the job file that the chart fills in."""
-CHOICES = {
+CHOICES: dict[str, list[str | bool]] = {
+    "upgradeHook": ["auto", True, False],
+    "controller.apiAccess": ["auto", True, False],
     "monitoring.operator": ["auto", "always", "never"],
     "agent.workload": ["statefulset", "job", "jobset"],
     "etcd.tls": ["auto", "always", "never"],

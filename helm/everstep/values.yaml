@@ -11,6 +11,9 @@ minGpusPerNode: 0
 script: ""
 # -- Arguments of the script, as a list or as one string, which is split as a shell would split it.
 args: ""
+# -- Whether `helm upgrade` applies changes to the running job: true, false, or auto (with `script`).
+# The image must have `everstep upgrade`.
+upgradeHook: auto
 
 volume:
   # -- ReadWriteMany PersistentVolumeClaim for your data and checkpoints. It also holds the run
@@ -70,9 +73,9 @@ runDirectory:
 controller:
   # -- Number of controllers. One is the leader, and the others are standbys.
   replicas: 2
-  # -- Let the controllers create Events, and list pods to explain why one is Pending. Turn it off if
-  # you may not create a Role.
-  apiAccess: true
+  # -- Let the controllers create Events, and list pods to explain why one is Pending, which takes a
+  # Role: true, false, or auto (with `script`, upgradeHook, minGpusPerNode or job.kubernetes.watch).
+  apiAccess: auto
   # -- Resources of each controller pod.
   resources:
     requests: {cpu: "1", memory: 1Gi}
@@ -96,7 +99,8 @@ agent:
   # -- Resource name of the GPUs. Leave it empty to train on CPUs.
   deviceResource: nvidia.com/gpu
   # -- Other resources of each agent pod, such as rdma/hca. The memory limit `auto` means none with
-  # `script`, and otherwise 256Gi plus the size of the snapshots.
+  # `script`, and otherwise 256Gi plus, for a statefulset or with upgradeHook, the size of the
+  # snapshots.
   resources:
     requests: {cpu: "8", memory: 64Gi}
     limits: {memory: auto}

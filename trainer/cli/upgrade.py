@@ -24,6 +24,13 @@ def upgrade(
         str | None,
         typer.Option(help="The label selector of the agents' pods, if they may be replaced."),
     ] = None,
+    checksum: Annotated[
+        str | None,
+        typer.Option(help="The manifests' checksum. If it is unchanged, a stopped job stays so."),
+    ] = None,
+    mounted_script: Annotated[
+        bool, typer.Option("--mounted-script", help="Do not look for the script in the image.")
+    ] = False,
 ) -> None:
     """Apply a new job file and image to a job on Kubernetes. The Helm chart runs this for you.
 
@@ -43,7 +50,10 @@ def upgrade(
     with refusing(ValueError, RuntimeError, OSError, ImportError):
         from everstep.trainer.operations.upgrade import Upgrade
 
-        asked = Upgrade(JobFile.read(config), run_dir, image, namespace, controllers, agents)
+        file = JobFile.read(config)
+        asked = Upgrade(
+            file, run_dir, image, namespace, controllers, agents, checksum, mounted_script
+        )
         try:
             code = asyncio.run(asked.run())
         except (Unanswered, Unreachable) as error:

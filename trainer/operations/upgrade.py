@@ -18,8 +18,10 @@ from uuid import uuid4
 import typer
 
 from everstep.elastic.launch.job_end import wait_until_over
+from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.serve import reached
 from everstep.elastic.launch.stored_job import NoJob, StoredJob, end_job, read_job, request_stop
+from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
     applied_file_key,
     file_key,
@@ -31,7 +33,8 @@ from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.store.port import Store
-from everstep.health.probes.kubernetes import pod_images, replace_pods
+from everstep.health.pod_signals import node_of_pod
+from everstep.health.probes.kubernetes import list_pods, pod_images, replace_pods
 from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_file import JobFile
@@ -55,9 +58,24 @@ class Upgrade:
     namespace: str
     controllers: str | None
     agents: str | None
+    checksum: str | None = None
+    """Identifies rendered manifests, which tools such as Argo CD apply again and again."""
+    is_script_mounted: bool = False
 
     async def run(self) -> ExitCode:
         """Carry out the upgrade. Raises ValueError, OSError, Unanswered and Unreachable."""
+        # `everstep stop` empties the store, and the run directory may not exist yet.
+        record = self.run_dir.with_name(f".{self.run_dir.name}.manifests")
+        if record.exists() and record.read_text() == self.checksum:
+            return await self._apply(may_start=False)
+        record.unlink(missing_ok=True)
+        code = await self._apply(may_start=True)
+        if self.checksum and code == ExitCode.COMPLETED:
+            record.parent.mkdir(parents=True, exist_ok=True)
+            record.write_text(self.checksum)
+        return code
+
+    async def _apply(self, *, may_start: bool) -> ExitCode:
         name = self.file.job
         async with reached(self.file.store, Path(os.devnull), typer.echo) as store:
             try:
@@ -69,6 +87,12 @@ class Upgrade:
             is_up = has_agents and stored.stop is None
             if is_up and (await store.get_prefix(f"{job_prefix(name)}plan/")).values:
                 return await self._change(store)
+            if not may_start:
+                typer.echo(
+                    f"The manifests are unchanged, so job {name} is left as it is. To start a "
+                    "stopped job, delete the pods of its controllers and agents."
+                )
+                return ExitCode.COMPLETED
             started = await store.get(file_key(name))
             is_current = started and not self.file.changes_since(started)
             if is_up and is_current and not self._has_old_image(self.agents):
@@ -77,7 +101,7 @@ class Upgrade:
                     replace_pods(self.namespace, self.controllers)
             else:
                 self.file.loaded()
-                typer.echo(f"Job {name} is not training, so it starts with the new settings.")
+                typer.echo(f"Job {name} is not training, so its next start has the new settings.")
                 await self._restart(store)
             return ExitCode.COMPLETED
 
@@ -88,7 +112,9 @@ class Upgrade:
         job = await asyncio.to_thread(RunningJob, self.run_dir)
         before = await store.get(applied_file_key(name)) or await store.get(file_key(name))
         has_new_image = self._has_old_image(self.agents)
-        request = self._request(job, before, has_new_image=has_new_image)
+        stored, _ = await read_job(store, name)
+        problem = self._image_problem(job, stored) if has_new_image else None
+        request = self._request(job, before, problem)
         if request is not None:
             code = await asyncio.to_thread(update_job, job, request)
             if code or request.problem:
@@ -117,15 +143,15 @@ class Upgrade:
         return ExitCode.COMPLETED
 
     def _request(
-        self, job: RunningJob, before: bytes | None, *, has_new_image: bool
+        self, job: RunningJob, before: bytes | None, image_problem: str | None
     ) -> UpdateRequested | None:
         """Return the update since the file `before`, or a refusal for the job to record."""
         id, file = uuid4().hex[:8], self.file
         try:
             if before is None:
-                raise file.needs_stop("An earlier version of the chart started the job")
-            if has_new_image and (problem := self._image_problem(job)):
-                raise file.needs_stop(problem)
+                raise file.needs_stop("The job was started without the chart's upgradeHook")
+            if image_problem:
+                raise file.needs_stop(image_problem)
             # An update without changes clears the last refusal from the status.
             if (changes := file.changes_since(before)) or job.stats.update_problem:
                 return job.loop.file_update(id, file, changes)
@@ -144,16 +170,37 @@ class Upgrade:
                 return
             await asyncio.sleep(1.0)
 
-    def _image_problem(self, job: RunningJob) -> str | None:
+    def _image_problem(self, job: RunningJob, stored: StoredJob) -> str | None:
         """Return why the job must not restart with the new image, in which this process runs."""
         if not job.config.checkpoint.is_on:
             return "A new image needs a restart, but the job saves no checkpoints"
         if failed := next(iter(job.stats.failed_saves.values()), None):
             return f"A new image needs a checkpoint, but the last save failed ({failed.reason})"
         path = Path(self.file.settings.get("script", {}).get("path") or "")
-        if path.is_absolute() and not path.exists():
+        if not self.is_script_mounted and path.is_absolute() and not path.exists():
             return f"The image {self.image} has no {path}"
+        if missing := self._missing_nodes(job, stored):
+            return (
+                "A new image needs a restart, which would leave the job idle until "
+                f"cluster.start_timeout_seconds has passed, waiting for {', '.join(few(missing))}"
+            )
+        pods = AgentPods.find(job.config.kubernetes, os.environ) if job.stats.lost else None
+        if pods and pods.gpu_resource and not pods.min_gpus:
+            return (
+                "A new image needs new pods, which without minGpusPerNode do not fit on a node "
+                f"that has lost a GPU ({', '.join(few(job.stats.lost))})"
+            )
         return None
+
+    def _missing_nodes(self, job: RunningJob, stored: StoredJob) -> list[str]:
+        """Describe the nodes whose new pods would probably find no machine."""
+        present = {node_of_agent(self.file.job, key) for key in stored.holders}
+        # A pod that crashes or cannot pull its image has a machine, and this image may repair it.
+        for pod in list_pods(self.namespace, self.agents) if self.agents else ():
+            if any(each.state.waiting for each in pod.status.container_statuses):
+                present.add(node_of_pod(pod))
+        nodes = range(job.config.cluster.nodes)
+        return [f"node{node} (no agent)" for node in nodes if node not in present]
 
     def _has_old_image(self, pods: str | None) -> bool:
         return bool(pods and set(pod_images(self.namespace, pods).values()) - {self.image})
@@ -178,6 +225,12 @@ class Upgrade:
         if self.controllers is None:
             typer.echo("Delete the pods of the controllers and agents to start the job.")
             return
-        for pods in filter(None, (self.controllers, self.agents)):
-            replace_pods(self.namespace, pods)
+        replace_pods(self.namespace, self.controllers)
+        if self.agents is None:
+            typer.echo(
+                "Only the controllers were replaced. If the agents' Job or JobSet has ended, "
+                "delete it and upgrade again, because Kubernetes never restarts it."
+            )
+            return
+        replace_pods(self.namespace, self.agents)
         typer.echo(f"New pods are starting. Follow them with `everstep status {self.run_dir}`.")

@@ -1,8 +1,12 @@
 {{/* Whether controllers use the API server. With --reuse-values, apiAccess may be absent. */}}
 {{- define "everstep.hasApiAccess" -}}
-{{- if dig "apiAccess" true .Values.controller -}}
+{{- $access := dig "apiAccess" "auto" .Values.controller | toString -}}
+{{- $needed := or .Values.minGpusPerNode (include "everstep.watches" .) -}}
+{{- if eq $access "auto" -}}
+{{- if or $needed .Values.script (include "everstep.hasUpgradeHook" .) }}true{{ end -}}
+{{- else if eq $access "true" -}}
 true
-{{- else if or .Values.minGpusPerNode (include "everstep.watches" .) -}}
+{{- else if $needed -}}
 {{- fail "minGpusPerNode and job.kubernetes.watch need the API server. Remove them, or set controller.apiAccess to true." -}}
 {{- end -}}
 {{- end -}}

@@ -6,8 +6,12 @@
 metadata:
   labels: {{- include "everstep.labels" (list . "controller") | nindent 4 }}
   annotations:
+    {{- if include "everstep.hasUpgradeHook" . }}
     # Other changes reach the running job through the upgrade hook.
     checksum/job: {{ pick (include "everstep.job" . | fromYaml) "store" "kubernetes" | toYaml | sha256sum }}
+    {{- else }}
+    checksum/job: {{ include "everstep.job" . | sha256sum }}
+    {{- end }}
     {{- with .Values.pods.annotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}

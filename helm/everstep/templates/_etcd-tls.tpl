@@ -5,6 +5,19 @@
 {{- if and (eq .Values.etcd.mode "bundled") (or (eq $tls "always") (and (eq $tls "auto") $needed)) }}true{{ end -}}
 {{- end -}}
 
+{{/* Whether the values also rule out a job that an earlier chart installed without TLS. */}}
+{{- define "everstep.requiresEtcdTls" -}}
+{{- if or .Values.script .Values.etcd.tlsSecret (eq (toString .Values.etcd.tls) "always") -}}
+  {{- include "everstep.wantsEtcdTls" . -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "everstep.etcdTlsWarning" -}}
+{{- if and (include "everstep.wantsEtcdTls" .) (not (include "everstep.hasEtcdTls" .)) -}}
+WARNING: Any pod can connect to this job's etcd, which is installed without TLS. To protect it, run `everstep stop --save`, uninstall the job, and install it with etcd.tls set to always.
+{{- end -}}
+{{- end -}}
+
 {{/*
 Whether the bundled etcd has TLS. One that is installed stays as it is, because its members store
 each other's URLs, and running agents would lose their connections.
@@ -14,7 +27,12 @@ each other's URLs, and running agents would lose their connections.
   {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-etcd" (include "everstep.name" .)) -}}
     {{- if has "--client-cert-auth" (first .spec.template.spec.containers).args }}true{{ end -}}
   {{- else -}}
-    {{- include "everstep.wantsEtcdTls" . -}}
+    {{- if include "everstep.requiresEtcdTls" . -}}
+      true
+    {{- else if include "everstep.wantsEtcdTls" . -}}
+      {{- /* Even an empty list shows that Helm sees the cluster, and thus that this etcd is new. */ -}}
+      {{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}true{{ end -}}
+    {{- end -}}
   {{- end -}}
 {{- end -}}
 {{- end -}}
@@ -40,7 +58,7 @@ each other's URLs, and running agents would lose their connections.
   {{- fail "etcd.tlsSecret is set, but etcd.tls is never. Remove one of them." -}}
 {{- else if and (eq $tls "never") $has -}}
   {{- fail (print "An upgrade cannot turn off the TLS of the bundled etcd. " $remedy) -}}
-{{- else if and (include "everstep.wantsEtcdTls" .) (not $has) -}}
+{{- else if and (include "everstep.requiresEtcdTls" .) (not $has) -}}
   {{- /* A release that already runs without a NetworkPolicy only gets a warning. */ -}}
   {{- $policy := lookup "networking.k8s.io/v1" "NetworkPolicy" .Release.Namespace (include "everstep.name" .) -}}
   {{- if or $policy (eq $tls "always") .Values.etcd.tlsSecret -}}

@@ -146,8 +146,10 @@ securityContext:
 {{/* Environment variables that are the same in all pods of everstep. */}}
 {{- define "everstep.environment" -}}
 - {name: HOME, value: /tmp}
+{{- if include "everstep.hasUpgradeHook" . }}
 - {name: EVERSTEP_JOIN, value: "1"}
 - {name: EVERSTEP_IMAGE, value: {{ include "everstep.image" . | quote }}}
+{{- end }}
 {{- with .Values.etcd.authSecret }}
 - name: EVERSTEP_STORE_PASSWORD
   valueFrom:

@@ -1,3 +1,9 @@
+{{/* Values without `script` may belong to an image or a running job from before the hook. */}}
+{{- define "everstep.hasUpgradeHook" -}}
+{{- $hook := toString .Values.upgradeHook -}}
+{{- if or (eq $hook "true") (and .Values.script (ne $hook "false")) }}true{{ end -}}
+{{- end -}}
+
 {{/* Rejects an upgrade that the API server would reject halfway, and says what to do. */}}
 {{- define "everstep.checkUpgrade" -}}
 {{- $namespace := .Release.Namespace -}}
@@ -45,6 +51,17 @@
 {{- $hasAccess := include "everstep.hasApiAccess" . | empty | not -}}
 {{- if $hasAccess }}{{ $args = append $args (printf "--controllers=%s=controller" $pods) }}{{ end -}}
 {{- if and $hasAccess (eq .Values.agent.workload "statefulset") }}{{ $args = append $args (printf "--agents=%s=agent" $pods) }}{{ end -}}
+{{- $job := include "everstep.job" . -}}
+{{- $agent := include "everstep.agentPod" . -}}
+{{- range (first (fromYaml $agent).spec.containers).volumeMounts -}}
+{{- if hasPrefix (print (clean .mountPath) "/") (print ((fromYaml $job).script).path "/") -}}
+{{- $args = append $args "--mounted-script" | uniq -}}
+{{- end -}}
+{{- end -}}
+{{- if not .Release.IsUpgrade -}}
+{{- /* Tools that only render the chart run the hook at every sync. */ -}}
+{{- $args = append $args (print "--checksum=" (print $job $agent (toYaml $pod) | sha256sum)) -}}
+{{- end -}}
 {{- $container := dict "name" "upgrade" "command" (list "everstep" "upgrade" "/etc/everstep/job.yaml") "args" $args -}}
 {{- $container = merge $container (omit (first $pod.spec.containers) "ports" "startupProbe" "livenessProbe" "readinessProbe") -}}
 {{- $spec := dict "containers" (list $container) "restartPolicy" "Never" "automountServiceAccountToken" $hasAccess "serviceAccountName" (printf "%s-upgrade" (include "everstep.name" .)) "terminationGracePeriodSeconds" 1 -}}

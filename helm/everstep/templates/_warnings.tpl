@@ -2,8 +2,8 @@
 {{- define "everstep.warnings" -}}
 {{- include "everstep.ignoredValues" . -}}
 {{- include "everstep.podWarnings" . -}}
-{{- if and (include "everstep.wantsEtcdTls" .) (not (include "everstep.hasEtcdTls" .)) }}
-WARNING: Any pod can connect to this job's etcd, which was installed without TLS. To protect it, run `helm uninstall`, which saves the job, and install it again.
+{{- with include "everstep.etcdTlsWarning" . }}
+{{ . }}
 {{- end -}}
 {{- end -}}
 
@@ -58,7 +58,7 @@ WARNING: Snapshots and the job's password may cross the agents' secondary networ
 {{- $needed := include "everstep.snapshotGiB" . -}}
 {{- with (($agent.resources).limits).memory -}}
 {{- if lt (include "everstep.gibibytes" . | float64) (float64 $needed) }}
-WARNING: The agents' memory limit is {{ . }}, but each node's snapshots need {{ $needed }}Gi. Raise agent.resources.limits.memory, or set it to auto.
+WARNING: The agents' memory limit is {{ . }}, but each node's snapshots need {{ $needed }}Gi. Raise agent.resources.limits.memory.
 {{- end -}}
 {{- end -}}
 {{- end -}}

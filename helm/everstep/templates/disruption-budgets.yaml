@@ -1,8 +1,8 @@
 {{- $allowed := .Values.agent.maxUnavailable -}}
 {{- $agents := dict "maxUnavailable" $allowed -}}
-{{- if ne .Values.agent.workload "statefulset" }}
-{{- /* maxUnavailable needs the workload's desired size, which a Job does not expose. */ -}}
-{{- $agents = dict "minAvailable" (max 0 (sub (include "everstep.nodes" .) $allowed)) }}
+{{- if or .Values.minGpusPerNode (ne .Values.agent.workload "statefulset") }}
+{{- /* maxUnavailable needs the workload's desired size, which neither a Job nor a fallback pod has. */ -}}
+{{- $agents = dict "minAvailable" (max 0 (sub (.Values.agent.pods | default (include "everstep.nodes" .)) $allowed)) }}
 {{- end -}}
 {{- $components := dict "agent" $agents -}}
 {{- if gt (.Values.controller.replicas | int) 1 }}{{ $_ := set $components "controller" (dict "minAvailable" 1) }}{{ end -}}
@@ -22,9 +22,4 @@ spec:
   {{- end }}
   selector:
     matchLabels: {{- include "everstep.selector" (list $ $component) | nindent 6 }}
-    {{- if and (eq $component "agent") $.Values.minGpusPerNode }}
-    # A budget blocks all evictions if it selects a pod that belongs to no workload.
-    matchExpressions:
-      - {key: everstep/fallback-gpus, operator: DoesNotExist}
-    {{- end }}
 {{- end }}

@@ -49,6 +49,10 @@ spec:
 ---
 apiVersion: apps/v1
 kind: StatefulSet
+{{- /* `helm template` prints no notes. */}}
+{{- with include "everstep.etcdTlsWarning" . }}
+# {{ . }}
+{{- end }}
 metadata:
   name: {{ $name }}
   labels: {{- include "everstep.labels" (list . "etcd") | nindent 4 }}

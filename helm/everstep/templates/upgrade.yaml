@@ -1,3 +1,4 @@
+{{- if include "everstep.hasUpgradeHook" . -}}
 {{- $name := printf "%s-upgrade" (include "everstep.name" .) -}}
 {{- $labels := include "everstep.labels" (list . "upgrade") -}}
 {{- $spec := include "everstep.upgradePod" . -}}
@@ -60,3 +61,4 @@ spec:
         onExitCodes: {containerName: upgrade, operator: In, values: [2, 4]}
   {{- end }}
   template: {{- $spec | nindent 4 }}
+{{- end }}

@@ -79,6 +79,12 @@ def test_pods_take_all_gpus_that_damaged_nodes_have_left(cluster, kubelet, pods)
         listen(DrainedEntry(at=1e9, node=1, life=1))
         wait_until(lambda: "node1 is drained." in kubectl("describe", "statefulset", "run1-agent"))
 
+    # The two Pending pods hold up neither an eviction nor Helm.
+    allowed = "--for=jsonpath={.status.disruptionsAllowed}=1"
+    kubectl("wait", "pdb/run1-agent", allowed, "--timeout=120s")
+    wait = "--wait", "--timeout=120s"
+    cluster.helm("-n", NAMESPACE, "upgrade", "run1", CHART, *wait, values=VALUES)
+
     # The node with five GPUs is below the minimum.
     kubectl("drain", "six", "--delete-emptydir-data", "--timeout=120s")
     wait_until(lambda: gpus_after_check() == [7, 8])

@@ -49,6 +49,11 @@ def test_the_certificate_outlives_an_upgrade_and_an_uninstall(cluster, helm):
     assert get(cluster, "secret/new-etcd-tls")["data"] == certificate
 
 
+def test_a_new_install_of_a_whole_job_file_gets_tls(cluster):
+    install = "install", "whole", CHART, HOST_NETWORK, "--dry-run=server", "--namespace=empty"
+    assert "--client-cert-auth" in cluster.helm(*install, values=values("values-local-cpu"))
+
+
 def test_an_upgrade_does_not_expose_an_etcd_without_tls(helm):
     helm("install", "plain", CHART, values=values("values-megatron"))
     with pytest.raises(CommandFailed, match="cannot turn on"):

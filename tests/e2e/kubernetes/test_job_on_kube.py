@@ -113,6 +113,7 @@ def job(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         "etcd": {"mode": "external", "endpoints": [etcd.endpoint]},
         "agent": {"deviceResource": "", "resources": {}},
         "controller": {"resources": {}},
+        "upgradeHook": True,
     }
     kubelet = Kubelet(cluster, MACHINES, folder, everstep=PACED)
     try:

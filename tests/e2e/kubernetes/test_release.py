@@ -78,6 +78,7 @@ def test_controllers_have_the_rights_that_they_use_and_no_others(
 
 
 def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm, values: Values) -> None:
+    values["upgradeHook"] = True
     helm("install", "run1", CHART, *WAIT, values=values)
     assert {
         "deployment.apps/run1-controller",

@@ -29,7 +29,8 @@ def test_a_password_among_the_values_is_refused(changes: Any) -> None:
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_pods_get_the_password_from_a_secret_of_the_cluster(name: str) -> None:
-    found = objects(merged(example(name), {"etcd": EXTERNAL | {"authSecret": "login"}}))
+    changes = {"etcd": EXTERNAL | {"authSecret": "login"}, "upgradeHook": True}
+    found = objects(merged(example(name), changes))
     assert "Secret" not in {each["kind"] for each in found}
     given = [
         variable

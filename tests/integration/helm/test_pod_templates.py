@@ -10,6 +10,7 @@ import pytest
 import yaml
 from charts import RDMA, Object, Values, example, find, merged, objects, pods, validate
 
+LARGE_JOB = merged(example("values-spot"), {"job": {"megatron": {"state_bytes": 1700 << 30}}})
 MEGATRON = example("values-megatron")
 RECIPE = yaml.safe_load("""
 metadata: {labels: {team: a}}
@@ -105,10 +106,9 @@ def test_the_agent_replaces_the_shell_that_sourced_the_script(tmp_path: Path) ->
         (MEGATRON, None),
         (merged(MEGATRON, {"agent": {"resources": {"limits": {"memory": "1Ti"}}}}), "1Ti"),
         (example("values-spot"), "256Gi"),
-        (
-            merged(example("values-spot"), {"job": {"megatron": {"state_bytes": 1700 << 30}}}),
-            "856Gi",
-        ),
+        (LARGE_JOB, "256Gi"),
+        (merged(LARGE_JOB, {"upgradeHook": True}), "856Gi"),
+        (merged(LARGE_JOB, {"agent": {"workload": "statefulset"}}), "856Gi"),
     ],
 )
 def test_the_memory_limit_leaves_room_for_snapshots(values: Values, limit: str | None) -> None:

@@ -104,7 +104,7 @@ def test_a_job_on_megatrons_loop_passes_through_the_chart(saves: Values, tmp_pat
 def test_each_pod_is_restricted(workload: str) -> None:
     """As Pod Security says it; the API server of the tests has no such admission."""
     for name in set(EXAMPLES) - set(RDMA):
-        values = merged(example(name), {"agent": {"workload": workload}})
+        values = merged(example(name), {"agent": {"workload": workload}, "upgradeHook": True})
         for spec in pods(objects(values)):
             whole = spec["securityContext"]
             assert whole["runAsNonRoot"] and whole["runAsUser"] == 10001
@@ -147,7 +147,7 @@ def test_what_users_add_is_in_all_pods_of_everstep() -> None:
     volume = {"name": "disk", "emptyDir": {}}
     mount = {"name": "disk", "mountPath": "/disk"}
     added = {"env": [env], "volumes": [volume], "volumeMounts": [mount]}
-    found = pods(objects(merged(CPU, {"pods": added})))
+    found = pods(objects(merged(CPU, {"pods": added, "upgradeHook": True})))
     ours = [each for each in found if each["containers"][0]["name"] != "etcd"]
     assert len(ours) == 4
     for spec in ours:

@@ -6,10 +6,11 @@ To see the job's status:
 
 To follow failures, plans and recoveries:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-  kubectl -n prod get events --watch --field-selector source=everstep
 
-To change flags or the image, edit the values and run `helm upgrade`. If it fails, this says why:
-  kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=upgrade
+To change the settings or the image, stop the job, upgrade the release, and restart the agents:
+  kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
+  helm upgrade run1 ...
+  kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
 
 Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
 # agents.yaml
@@ -26,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 29c6bd2731e279943cab9bbd1c782472a60e532b3aa866c3ced82e4c4e71ec11
+    everstep/pods: 5a7aa5bbca42b542101719b0dc2690a9008a4f7d7209519954664201afa1f482
 spec:
   replicatedJobs:
     - name: nodes
@@ -123,8 +124,6 @@ spec:
                       valueFrom:
                         fieldRef: {fieldPath: spec.nodeName}
                     - {name: HOME, value: /tmp}
-                    - {name: EVERSTEP_JOIN, value: "1"}
-                    - {name: EVERSTEP_IMAGE, value: "everstep:0.4.0"}
                   ports:
                     - {name: metrics, containerPort: 9401, protocol: TCP}
                   startupProbe:
@@ -213,13 +212,12 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/component: controller
       annotations:
-        # Other changes reach the running job through the upgrade hook.
-        checksum/job: 091c9e067432f506bda5d21c72076b02cde03d8a700743d8d70f2d5f632ab713
+        checksum/job: fef8fa09fcbb3b28fbfb1485af7a32b8af40d1a50a056fd86c5896501d7569cf
     spec:
       serviceAccountName: run1-controller
       # The leader stays for as long as nodes drain, in order to save the job.
       terminationGracePeriodSeconds: 55
-      automountServiceAccountToken: true
+      automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -249,15 +247,7 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
-            - name: EVERSTEP_KUBE_NAMESPACE
-              value: "prod"
-            - name: EVERSTEP_KUBE_PODS
-              value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-            - name: EVERSTEP_KUBE_GPU_RESOURCE
-              value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
-            - {name: EVERSTEP_JOIN, value: "1"}
-            - {name: EVERSTEP_IMAGE, value: "everstep:0.4.0"}
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
           startupProbe:
@@ -497,36 +487,6 @@ spec:
               app.kubernetes.io/instance: run1
     - ports:
         - {port: metrics, protocol: TCP}
-# rights.yaml
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: run1-controller
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: controller
-rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list]}
-  - {apiGroups: [""], resources: [events], verbs: [create]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: run1-controller
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: controller
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-controller}
-subjects:
-  - {kind: ServiceAccount, name: run1-controller, namespace: prod}
 # run-claim.yaml
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -608,8 +568,6 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
-        - {name: EVERSTEP_JOIN, value: "1"}
-        - {name: EVERSTEP_IMAGE, value: "everstep:0.4.0"}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
@@ -640,163 +598,3 @@ spec:
         secretName: etcd-client
     - name: run
       emptyDir: {}
-# upgrade.yaml
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: run1-upgrade
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-automountServiceAccountToken: false
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: run1-upgrade
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list, deletecollection]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: run1-upgrade
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-upgrade}
-subjects:
-  - {kind: ServiceAccount, name: run1-upgrade, namespace: prod}
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-154650fd
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-  annotations:
-    helm.sh/hook: post-upgrade,post-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
-spec:
-  ttlSecondsAfterFinished: 300
-  # This ends an upgrade whose image cannot be pulled.
-  activeDeadlineSeconds: 7200
-  backoffLimit: 3
-  podFailurePolicy:
-    rules:
-      # An update that was refused or reverted is not tried again.
-      - action: FailJob
-        onPodConditions: []
-        onExitCodes: {containerName: upgrade, operator: In, values: [2, 4]}
-  template:
-    metadata:
-      annotations:
-        checksum/job: 091c9e067432f506bda5d21c72076b02cde03d8a700743d8d70f2d5f632ab713
-      labels:
-        app.kubernetes.io/component: upgrade
-        app.kubernetes.io/instance: run1
-        app.kubernetes.io/managed-by: Helm
-        app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.4.0
-        helm.sh/chart: everstep-0.4.0
-    spec:
-      automountServiceAccountToken: true
-      containers:
-      - args:
-        - --run-dir
-        - /var/lib/everstep/run
-        - --image=$(EVERSTEP_IMAGE)
-        - --namespace=prod
-        - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        command:
-        - everstep
-        - upgrade
-        - /etc/everstep/job.yaml
-        env:
-        - name: POD_NAME
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.name
-        - name: EVERSTEP_KUBE_NAMESPACE
-          value: prod
-        - name: EVERSTEP_KUBE_PODS
-          value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - name: EVERSTEP_KUBE_GPU_RESOURCE
-          value: nvidia.com/gpu
-        - name: HOME
-          value: /tmp
-        - name: EVERSTEP_JOIN
-          value: "1"
-        - name: EVERSTEP_IMAGE
-          value: everstep:0.4.0
-        image: everstep:0.4.0
-        imagePullPolicy: IfNotPresent
-        name: upgrade
-        resources:
-          limits:
-            memory: 4Gi
-          requests:
-            cpu: "1"
-            memory: 1Gi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /etc/everstep
-          name: job
-          readOnly: true
-        - mountPath: /tmp
-          name: scratch
-        - mountPath: /var/lib/everstep
-          name: run
-        - mountPath: /etc/everstep-etcd
-          name: etcd-tls
-          readOnly: true
-      restartPolicy: Never
-      securityContext:
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 10001
-        runAsNonRoot: true
-        runAsUser: 10001
-        seccompProfile:
-          type: RuntimeDefault
-      serviceAccountName: run1-upgrade
-      terminationGracePeriodSeconds: 1
-      volumes:
-      - configMap:
-          name: run1-job
-        name: job
-      - emptyDir: {}
-        name: scratch
-      - name: etcd-tls
-        secret:
-          secretName: etcd-client
-      - name: run
-        persistentVolumeClaim:
-          claimName: run1-run

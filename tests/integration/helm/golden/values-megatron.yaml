@@ -749,7 +749,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-b5d5757d
+  name: run1-upgrade-ab935af1
   labels:
     helm.sh/chart: everstep-0.4.0
     app.kubernetes.io/version: "0.4.0"
@@ -793,6 +793,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
+        - --checksum=105806a30a140bbd7078f63afa5aa2d290c7e6b138ccd8ea82676edcf0a73e98
         command:
         - everstep
         - upgrade

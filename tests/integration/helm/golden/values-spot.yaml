@@ -8,8 +8,10 @@ To follow failures, plans and recoveries:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
   kubectl -n prod get events --watch --field-selector source=everstep
 
-To change flags or the image, edit the values and run `helm upgrade`. If it fails, this says why:
-  kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=upgrade
+To change the settings or the image, stop the job, upgrade the release, and restart the agents:
+  kubectl -n prod exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save
+  helm upgrade run1 ...
+  kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
 
 Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
 # agents.yaml
@@ -25,7 +27,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: e89d79318a9f011f21be35621790b571411a1ac4d874d686dae1761f77452d64
+    everstep/pods: 1a04ff626b9a4683ae0d52bd0c401c4e5b54dd900d39f375ac527e9e3d95cfdb
 spec:
   completionMode: Indexed
   completions: 17
@@ -109,8 +111,6 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}
             - {name: HOME, value: /tmp}
-            - {name: EVERSTEP_JOIN, value: "1"}
-            - {name: EVERSTEP_IMAGE, value: "everstep:0.4.0"}
           ports:
             - {name: metrics, containerPort: 9401, protocol: TCP}
           startupProbe:
@@ -192,8 +192,7 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/component: controller
       annotations:
-        # Other changes reach the running job through the upgrade hook.
-        checksum/job: 8507570542618dbcedd469f038eb3dbbd3df5e56181d434de51636fcf91c32a7
+        checksum/job: 460adc9953f9dc617197893759c7293043564b77e8068e38c8e057173f95bc58
     spec:
       serviceAccountName: run1-controller
       # The leader stays for as long as nodes drain, in order to save the job.
@@ -235,8 +234,6 @@ spec:
             - name: EVERSTEP_KUBE_GPU_RESOURCE
               value: nvidia.com/gpu
             - {name: HOME, value: /tmp}
-            - {name: EVERSTEP_JOIN, value: "1"}
-            - {name: EVERSTEP_IMAGE, value: "everstep:0.4.0"}
           ports:
             - {name: metrics, containerPort: 9400, protocol: TCP}
           startupProbe:
@@ -735,8 +732,6 @@ spec:
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
-        - {name: EVERSTEP_JOIN, value: "1"}
-        - {name: EVERSTEP_IMAGE, value: "everstep:0.4.0"}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
@@ -761,157 +756,3 @@ spec:
       emptyDir: {}
     - name: run
       emptyDir: {}
-# upgrade.yaml
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: run1-upgrade
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-automountServiceAccountToken: false
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: run1-upgrade
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-rules:
-  - {apiGroups: [""], resources: [pods], verbs: [list, deletecollection]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: run1-upgrade
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: run1-upgrade}
-subjects:
-  - {kind: ServiceAccount, name: run1-upgrade, namespace: prod}
----
-apiVersion: batch/v1
-kind: Job
-metadata:
-  # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-6ef14194
-  labels:
-    helm.sh/chart: everstep-0.4.0
-    app.kubernetes.io/version: "0.4.0"
-    app.kubernetes.io/managed-by: Helm
-    app.kubernetes.io/name: everstep
-    app.kubernetes.io/instance: run1
-    app.kubernetes.io/component: upgrade
-  annotations:
-    helm.sh/hook: post-upgrade,post-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-    helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
-spec:
-  ttlSecondsAfterFinished: 300
-  # This ends an upgrade whose image cannot be pulled.
-  activeDeadlineSeconds: 7200
-  backoffLimit: 3
-  podFailurePolicy:
-    rules:
-      # An update that was refused or reverted is not tried again.
-      - action: FailJob
-        onPodConditions: []
-        onExitCodes: {containerName: upgrade, operator: In, values: [2, 4]}
-  template:
-    metadata:
-      annotations:
-        checksum/job: 8507570542618dbcedd469f038eb3dbbd3df5e56181d434de51636fcf91c32a7
-      labels:
-        app.kubernetes.io/component: upgrade
-        app.kubernetes.io/instance: run1
-        app.kubernetes.io/managed-by: Helm
-        app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.4.0
-        helm.sh/chart: everstep-0.4.0
-    spec:
-      automountServiceAccountToken: true
-      containers:
-      - args:
-        - --run-dir
-        - /var/lib/everstep/run
-        - --image=$(EVERSTEP_IMAGE)
-        - --namespace=prod
-        - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        command:
-        - everstep
-        - upgrade
-        - /etc/everstep/job.yaml
-        env:
-        - name: POD_NAME
-          valueFrom:
-            fieldRef:
-              fieldPath: metadata.name
-        - name: EVERSTEP_KUBE_NAMESPACE
-          value: prod
-        - name: EVERSTEP_KUBE_PODS
-          value: app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - name: EVERSTEP_KUBE_GPU_RESOURCE
-          value: nvidia.com/gpu
-        - name: HOME
-          value: /tmp
-        - name: EVERSTEP_JOIN
-          value: "1"
-        - name: EVERSTEP_IMAGE
-          value: everstep:0.4.0
-        image: everstep:0.4.0
-        imagePullPolicy: IfNotPresent
-        name: upgrade
-        resources:
-          limits:
-            memory: 4Gi
-          requests:
-            cpu: "1"
-            memory: 1Gi
-        securityContext:
-          allowPrivilegeEscalation: false
-          capabilities:
-            drop:
-            - ALL
-          readOnlyRootFilesystem: true
-        volumeMounts:
-        - mountPath: /etc/everstep
-          name: job
-          readOnly: true
-        - mountPath: /tmp
-          name: scratch
-        - mountPath: /var/lib/everstep
-          name: run
-      restartPolicy: Never
-      securityContext:
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 10001
-        runAsNonRoot: true
-        runAsUser: 10001
-        seccompProfile:
-          type: RuntimeDefault
-      serviceAccountName: run1-upgrade
-      terminationGracePeriodSeconds: 1
-      volumes:
-      - configMap:
-          name: run1-job
-        name: job
-      - emptyDir: {}
-        name: scratch
-      - name: run
-        persistentVolumeClaim:
-          claimName: run1-run

@@ -5,6 +5,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from everstep.elastic.launch import joining, serve
@@ -12,11 +13,13 @@ from everstep.elastic.protocol import keys
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.store.memory import MemoryStore
+from everstep.health.pod_signals import Pod
 from everstep.trainer.config.file import with_overrides
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.megatron.loop import MegatronLoop
+from everstep.trainer.operations.running_job import RunningJob
 
 upgrade = pytest.importorskip("everstep.trainer.operations.upgrade")
 SETTINGS = {
@@ -38,8 +41,10 @@ class Cluster:
     def __init__(self, monkeypatch):
         self.store, self.outcome = MemoryStore(), ExitCode.COMPLETED
         self.requests, self.replaced, self.stops = [], [], []
-        self.ending = "saved"
+        self.ending, self.pods = "saved", []
         self.config = SimpleNamespace(
+            cluster=SimpleNamespace(nodes=1),
+            kubernetes=SimpleNamespace(namespace="default"),
             checkpoint=SimpleNamespace(is_on=True),
             train=RunConfig.model_fields["train"].annotation.model_construct(),
         )
@@ -51,6 +56,7 @@ class Cluster:
         monkeypatch.setattr(upgrade, "request_stop", self._stop)
         monkeypatch.setattr(upgrade, "pod_images", lambda _, pods: {"pod": self.images[pods]})
         monkeypatch.setattr(upgrade, "replace_pods", lambda _, pods: self.replaced.append(pods))
+        monkeypatch.setattr(upgrade, "list_pods", lambda *_: self.pods)
         self._held = keys.agent_key("run1", 0), keys.leader_key("run1")
         for key in *self._held, keys.plan_key("run1", 1):
             asyncio.run(self.store.put(key, b"pod"))
@@ -70,14 +76,17 @@ class Cluster:
         for key in self._held:
             await self.store.delete(key)
 
-    def upgrade(self, new, image="old"):
+    def upgrade(self, new, image="old", agents="agents", **options):
         self.images = {"agents": "old", "controllers": image}
-        asked = upgrade.Upgrade(new, Path("run"), image, "default", "controllers", "agents")
+        asked = upgrade.Upgrade(
+            new, Path("run"), image, "default", "controllers", agents, **options
+        )
         return asyncio.run(asked.run())
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def cluster(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
     return Cluster(monkeypatch)
 
 
@@ -131,6 +140,49 @@ def test_an_upgrade_restarts_a_failed_job_with_the_new_file(cluster):
     assert cluster.upgrade(new) == 0
     assert cluster.replaced == ["controllers", "agents"]
     assert new.as_started(print) == new
+
+
+@pytest.mark.parametrize("checksum", ["changed", None])
+def test_only_new_manifests_or_helm_start_a_stopped_job(cluster, monkeypatch, checksum):
+    assert cluster.upgrade(file(), checksum="first") == 0
+    cluster.store = MemoryStore()
+    monkeypatch.setattr(upgrade, "RunningJob", RunningJob)
+    assert cluster.upgrade(file(), checksum="first") == 0
+    assert not cluster.replaced
+    assert cluster.upgrade(file(), checksum=checksum) == 0
+    assert cluster.replaced == ["controllers", "agents"]
+
+
+def test_an_upgrade_says_that_it_cannot_restart_an_indexed_job(cluster, capsys):
+    asyncio.run(cluster.end(Stop("out of memory", "failed")))
+    assert cluster.upgrade(file(), agents=None) == 0
+    assert cluster.replaced == ["controllers"]
+    assert "delete it and upgrade again" in capsys.readouterr().out
+
+
+def test_a_new_image_need_not_have_a_script_that_the_agents_mount(cluster):
+    mounted = file("script.path=/missing/train.py")
+    asyncio.run(cluster.store.put(keys.file_key("run1"), mounted.shared))
+    assert cluster.upgrade(mounted, "new", is_script_mounted=True) == 0
+
+
+def test_a_new_image_is_refused_while_a_node_has_no_machine(cluster):
+    cluster.config.cluster.nodes = 2
+    assert cluster.upgrade(file(), "new") == ExitCode.REFUSED
+    assert "waiting for node1" in cluster.requests[0].problem and not cluster.stops
+    status = {"containerStatuses": [{"state": {"waiting": {"reason": "ImagePullBackOff"}}}]}
+    cluster.pods = [msgspec.convert({"metadata": {"name": "run1-agent-1"}, "status": status}, Pod)]
+    assert cluster.upgrade(file(), "new") == 0
+
+
+def test_a_new_image_after_a_lost_gpu_needs_fallback_pods(cluster, monkeypatch):
+    cluster.stats.lost["node0/gpu1"] = None
+    monkeypatch.setenv("EVERSTEP_KUBE_PODS", "agents")
+    monkeypatch.setenv("EVERSTEP_KUBE_GPU_RESOURCE", "nvidia.com/gpu")
+    assert cluster.upgrade(file(), "new") == ExitCode.REFUSED
+    assert "minGpusPerNode" in cluster.requests[0].problem and not cluster.stops
+    monkeypatch.setenv("EVERSTEP_KUBE_MIN_GPUS", "7")
+    assert cluster.upgrade(file(), "new") == 0
 
 
 def test_a_process_with_an_invalid_file_joins_with_the_running_settings(cluster):

@@ -1,0 +1,47 @@
+"""What the chart renders for an upgrade, also for a job that the released chart installed."""
+
+import json
+import subprocess
+
+import pytest
+import yaml
+from charts import CHART, example, merged, objects, pods
+
+from tests.e2e.kubernetes.programs import run
+
+
+@pytest.mark.parametrize("workload", ["statefulset", "job", "jobset"])
+def test_released_values_keep_their_objects_agents_and_settings(workload, tmp_path):
+    packed = tmp_path / "everstep.tgz"
+    pack = ["git", "archive", f"--output={packed}", "1b928f8:helm"]
+    if subprocess.run(pack, cwd=CHART.parents[1], check=False).returncode:
+        pytest.skip("this checkout lacks the commit 1b928f8")
+    agent = {"workload": workload, "hostNetwork": True}
+    values = json.dumps(merged(example("values-local-cpu"), {"agent": agent}))
+    texts = [run("helm", "template", "run1", it, "-f-", input=values) for it in (packed, CHART)]
+    old, new = (
+        {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
+        for text in texts
+    )
+    assert old.keys() == new.keys()
+    changed = {key for key in old if old[key] != new[key]}
+    assert changed <= {("Deployment", "run1-controller"), ("StatefulSet", "run1-etcd")}
+    assert "--client-cert-auth" not in texts[1] and "installed without TLS" in texts[1]
+
+
+def hook_arguments(**changes):
+    found = pods(objects(merged(example("values-megatron"), changes)))
+    return next(it["args"] for pod in found for it in pod["containers"] if it["name"] == "upgrade")
+
+
+@pytest.mark.parametrize(
+    ("path", "has_script"), [("/code/", True), ("/code/a.py", True), ("/co", False)]
+)
+def test_the_hook_learns_whether_the_agents_mount_the_script(path, has_script):
+    container = {"name": "agent", "volumeMounts": [{"name": "scratch", "mountPath": path}]}
+    agent = {"podTemplate": {"spec": {"containers": [container]}}}
+    assert ("--mounted-script" in hook_arguments(script="/code/a.py", agent=agent)) == has_script
+
+
+def test_the_checksum_of_the_manifests_changes_only_with_the_values():
+    assert hook_arguments() == hook_arguments() != hook_arguments(args="--lr 1")
