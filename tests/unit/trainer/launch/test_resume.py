@@ -404,9 +404,7 @@ def test_files_without_a_journal_are_no_run_to_go_on_from(
 def everstep_controller(run_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     """Starts a controller, which does not serve but opens the files of the run as a leader does."""
 
-    async def serve(
-        run: RunSpec, _config: object, name: str, _notify: object, *, lingers: bool
-    ) -> None:
+    async def serve(run: RunSpec, _config: object, name: str, *_: object, lingers: bool) -> None:
         clock = job_clock()
         candidate = make_candidate(run, MemoryStore(), name, lambda _entry: None, clock)
         controller = Controller(run.shape, run.devices, run.health, 0.0)
