@@ -22,6 +22,23 @@ def is_copy_to_host(operator):
     return "copy" in operator.name and not operator.writes
 
 
+def pin_before_first_copy():
+    """A patch: a short job has pinned buffers, as a long one has after its first snapshots.
+
+    Until then, the copy thread waits for its pageable copies, and a trace covers all threads.
+    """
+    from everstep.trainer.megatron_loop.pinned_buffers import OF_PROCESS
+    from everstep.trainer.megatron_loop.snapshots import Snapshots
+
+    def pinned(snapshots, number, plain=Snapshots._slot):
+        slot = plain(snapshots, number)
+        OF_PROCESS.resume_pinning()
+        OF_PROCESS.wait_for_pinning()
+        return slot
+
+    Snapshots._slot = pinned
+
+
 @pytest.mark.parametrize(
     "name",
     [
@@ -32,7 +49,9 @@ def is_copy_to_host(operator):
 def test_an_undisturbed_job_launches_the_same_kernels_and_collectives(stock, tmp_path, name):
     layout = LAYOUTS[name]
     engine = {"transformer_engine": layout.transformer_engine}
-    job = run_job(tmp_path, SMALL, layout.flags, gpus=layout.ranks, **engine)
+    job = run_job(
+        tmp_path, SMALL, layout.flags, gpus=layout.ranks, patches=[pin_before_first_copy], **engine
+    )
     reference = stock(SMALL, layout.flags, ranks=layout.ranks, **engine)
     check_same_bits(job, reference)
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
