@@ -121,9 +121,9 @@ class SnapshotSchedule:
             self._commits.most_slots = 1
 
     def use_freed_memory(self) -> None:
-        """Add the buffers for which there was no room beside the loaded snapshot, once it is gone.
+        """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
 
-        If there is still no room, this turns snapshots off. All ranks must call it.
+        If they still do not fit, this turns snapshots off. All ranks must call it.
         """
         if self._commits.most_slots >= self._pace.slots or self._commits.committed is None:
             return

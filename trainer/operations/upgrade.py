@@ -206,7 +206,7 @@ class Upgrade:
         return bool(pods and set(pod_images(self.namespace, pods).values()) - {self.image})
 
     def _check_same_job(self) -> None:
-        """Raise ValueError if the run is still going on under another name or in another store."""
+        """Raise ValueError if the job is still running under another name or in another store."""
         try:
             RunningJob(self.run_dir)
         except (ValueError, OSError):

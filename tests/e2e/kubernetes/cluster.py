@@ -47,6 +47,19 @@ class Cluster:
     def connect(self):
         return new_client_from_config(str(self.kubeconfig))
 
+    def make_claim(self, name: str) -> None:
+        """Create the ReadWriteMany claim that a team would already have."""
+        claim = {
+            "apiVersion": "v1",
+            "kind": "PersistentVolumeClaim",
+            "metadata": {"name": name},
+            "spec": {
+                "accessModes": ["ReadWriteMany"],
+                "resources": {"requests": {"storage": "1Ti"}},
+            },
+        }
+        self.kubectl("create", "-f", "-", input=json.dumps(claim))
+
     def make_volumes(self, number):
         """Create volumes for that many claims, since there is no provisioner."""
         core = client.CoreV1Api(self.connect())

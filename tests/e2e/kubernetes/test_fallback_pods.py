@@ -1,6 +1,5 @@
 """The real scheduler places pods on nodes that have lost GPUs. No container runs."""
 
-import time
 from dataclasses import replace
 from functools import partial
 
@@ -14,6 +13,7 @@ from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.health.probes import kubernetes
 from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.torchrun.jobs import until
 from tests.integration.helm.charts import CHART
 
 NAMESPACE = "fallback"
@@ -25,14 +25,7 @@ VALUES = {
     "etcd": {"mode": "external", "endpoints": ["127.0.0.1:1"]},
 }
 GPUS = {"whole": 8, "seven": 7, "six": 6, "five": 5}
-
-
-def wait_until(happened):
-    deadline = time.monotonic() + 180
-    while not (found := happened()):
-        assert time.monotonic() < deadline
-        time.sleep(0.3)
-    return found
+wait_until = partial(until, seconds=180)
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ The tests share the job and run in order. It has two pods with two emulated GPUs
 etcd, and a third node for a pod that has to move.
 """
 
-import json
 import re
 import shlex
 from pathlib import Path
@@ -50,13 +49,7 @@ def gpus_of(pod):
 @pytest.fixture(scope="module")
 def installed(cluster, tmp_path_factory):
     cluster.make_volumes(7)
-    claim = {
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": {"name": VALUES["volume"]["claim"]},
-        "spec": {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Ti"}}},
-    }
-    cluster.kubectl("create", "-f", "-", input=json.dumps(claim))
+    cluster.make_claim(VALUES["volume"]["claim"])
     cluster.kubectl("label", "ns", "default", "pod-security.kubernetes.io/enforce=restricted")
     files = tmp_path_factory.mktemp("megatron")
     with Kubelet(cluster, ("a", "b", "c"), files, gpus=2, environment=gpus_of).serving() as kubelet:

@@ -1,7 +1,5 @@
 """A job on Megatron's loop trains on a node whose device plugin offers one GPU too few."""
 
-import json
-
 import pytest
 
 from tests.e2e.kubernetes.kubelet import Kubelet
@@ -16,13 +14,7 @@ pytestmark = pytest.mark.chaos
 def job(cluster, tmp_path):
     """A job of two nodes with two GPUs each, in a cluster whose nodes have two, one and none."""
     cluster.make_volumes(4)
-    claim = {
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": {"name": VALUES["volume"]["claim"]},
-        "spec": {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Ti"}}},
-    }
-    cluster.kubectl("apply", "-f", "-", input=json.dumps(claim))
+    cluster.make_claim(VALUES["volume"]["claim"])
     kubelet = Kubelet(cluster, ("a", "b", "c"), tmp_path, gpus=2, environment=gpus_of)
     with kubelet.serving():
         kubelet.set_gpus("b", 1)

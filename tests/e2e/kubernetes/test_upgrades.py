@@ -4,7 +4,6 @@ The tests share the job and run in order.
 """
 
 import asyncio
-import json
 import re
 import shlex
 from pathlib import Path
@@ -15,15 +14,12 @@ from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.pod_logs import serving_logs
 from tests.e2e.kubernetes.programs import CommandFailed
-from tests.e2e.kubernetes.release import FIRST_VALUES, WAIT_SECONDS, Release
-from tests.emulator.build import ROOT
-from tests.emulator.environment import variables
+from tests.e2e.kubernetes.release import FIRST_VALUES, Release
+from tests.e2e.kubernetes.test_megatron_on_kube import EXAMPLE, TIMEOUT, gpus_of
 from tests.gpu.conftest import _emulator  # noqa: F401
 from tests.integration.helm.charts import CHART, merged
 
 pytestmark = pytest.mark.chaos
-TIMEOUT = f"--timeout={WAIT_SECONDS}s"
-EXAMPLE = shlex.split((ROOT / "examples/megatron_script/args.txt").read_text(), comments=True)
 VALUES = FIRST_VALUES | {
     "nodes": 2,
     "gpusPerNode": 1,
@@ -36,21 +32,10 @@ VALUES = FIRST_VALUES | {
 }
 
 
-def gpus_of(pod):
-    is_agent = pod["spec"]["containers"][0]["name"] == "agent"
-    return variables(1) | {"CUDA_DEVICE_MAX_CONNECTIONS": "1"} if is_agent else {}
-
-
 @pytest.fixture(scope="module")
 def installed(cluster, tmp_path_factory):
     cluster.make_volumes(1)
-    claim = {
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": {"name": VALUES["volume"]["claim"]},
-        "spec": {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Ti"}}},
-    }
-    cluster.kubectl("create", "-f", "-", input=json.dumps(claim))
+    cluster.make_claim(VALUES["volume"]["claim"])
     files = tmp_path_factory.mktemp("upgrades")
     etcd = PrivateEtcd(files / "etcd.log")
     asyncio.run(etcd.start())

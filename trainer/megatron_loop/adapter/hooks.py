@@ -103,7 +103,7 @@ def follow_script() -> None:
         else:
             return
     except KeyError:
-        pass
+        pass  # A name is not in its owner's dict, so only the full check below can tell.
     for function in _patches.values():
         function.follow_script()
     _list_known()
