@@ -6,6 +6,7 @@ collectives of a Python group. Views and allocations launch nothing, so the trac
 """
 
 from contextlib import contextmanager
+from functools import cache
 from typing import NamedTuple
 
 
@@ -31,6 +32,10 @@ SYNCHRONIZE = Operator("synchronize")
 """The host waits for the GPU: for a stream, an event, a value or a blocking copy."""
 
 
+# Steps launch the same operators again and again, so their traces can share them.
+_operator = cache(Operator)
+
+
 @contextmanager
 def traced():
     """Yields a list, which has the operators of the block when that ends. Blocks do not nest."""
@@ -54,7 +59,7 @@ def _parse(text):
             operators[number] = SYNCHRONIZE
             continue
         stream, tick, name, use, tensor = line.split("\t")
-        new = Operator(name, streams.setdefault(stream, len(streams)))
-        known = operators.get((stream, tick, name), new)
-        operators[stream, tick, name] = known._replace(**{use: (*getattr(known, use), tensor)})
-    return operators.values()
+        if (key := (stream, tick, name)) not in operators:
+            operators[key] = name, streams.setdefault(stream, len(streams)), [], []
+        operators[key][2 if use == "reads" else 3].append(tensor)
+    return [_operator(name, on, (*read,), (*wrote,)) for name, on, read, wrote in operators.values()]

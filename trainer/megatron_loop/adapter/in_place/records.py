@@ -84,6 +84,10 @@ class Names:
             setattr(self._owner, name, value)
 
     def _read(self) -> dict[Any, Any]:
+        if type(owner := self._owner) is dict:
+            return owner.copy()
+        if isinstance(owner, type):
+            return vars(owner).copy()
         try:
             return dict(zip(self._keys, self._values, strict=True))
         except (RuntimeError, ValueError):  # Another thread has just added a name.
