@@ -13,11 +13,11 @@ import os
 import select
 import sys
 import traceback
-from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
+from queue import SimpleQueue
+from threading import Lock, Thread
 from typing import TYPE_CHECKING, ClassVar, TextIO
 
 if TYPE_CHECKING:
@@ -32,29 +32,34 @@ MOST_WAITING_WRITES = 10_000
 
 
 class _Relay:
-    """Writes in another thread, and waits for it only while the file system answers in time."""
+    """Writes in another thread, and waits for it only while the file system answers in time.
+
+    Megatron prints a thousand lines in every recovery, for which futures would be too slow.
+    """
 
     def __init__(self) -> None:
         self.process = os.getpid()
-        self._thread = ThreadPoolExecutor(1, "output")
-        self._waiting: deque[Future[None]] = deque()
+        self._queue: SimpleQueue[tuple[Callable[[bytes], int], bytes, Lock]] = SimpleQueue()
+        self._last_queued = Lock()
+        """Locked until the newest write for which nobody waits has ended."""
+        Thread(target=self._write_all, name="output", daemon=True).start()
 
     def write(self, write: Callable[[bytes], int], data: bytes) -> None:
-        def write_all(left: bytes) -> None:
-            while left:
-                left = left[write(left) :]
-
-        if (ahead := len(self._waiting)) >= MOST_WAITING_WRITES:
+        if self._queue.qsize() >= MOST_WAITING_WRITES:
             return
-        try:
-            written = self._thread.submit(write_all, data)
-        except RuntimeError:  # The interpreter is exiting.
-            write_all(data)
-            return
+        (writing := Lock()).acquire()
+        self._queue.put((write, data, writing))
         # Waiting keeps the last lines of a process that is killed.
-        if ahead or wait([written], PATIENCE_SECONDS).not_done:
-            self._waiting.append(written)
-            written.add_done_callback(lambda _: self._waiting.popleft())
+        if self._last_queued.locked() or not writing.acquire(timeout=PATIENCE_SECONDS):
+            self._last_queued = writing
+
+    def _write_all(self) -> None:
+        while True:
+            write, left, writing = self._queue.get()
+            with suppress(ValueError):  # The script has closed the stream.
+                while left:
+                    left = left[write(left) :]
+            writing.release()
 
 
 class _Output(io.FileIO):

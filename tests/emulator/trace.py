@@ -62,4 +62,6 @@ def _parse(text):
         if (key := (stream, tick, name)) not in operators:
             operators[key] = name, streams.setdefault(stream, len(streams)), [], []
         operators[key][2 if use == "reads" else 3].append(tensor)
-    return [_operator(name, on, (*read,), (*wrote,)) for name, on, read, wrote in operators.values()]
+    return [
+        _operator(name, on, (*read,), (*wrote,)) for name, on, read, wrote in operators.values()
+    ]

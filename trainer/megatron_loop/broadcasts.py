@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.snapshot_layout import SEGMENT_BYTES, Form, Region
+from everstep.trainer.megatron_loop.snapshot_layout import Form, Region, in_segments
 
 
 class Part(NamedTuple):
@@ -26,31 +26,33 @@ class Part(NamedTuple):
     forms: dict[str, Form]
 
 
-def gather_parts(own: Sequence[Part], group: dist.ProcessGroup) -> list[tuple[int, Part]]:
-    """Return the parts of all ranks in `group`, each with the global rank that reads it."""
+def gather_parts(own: Sequence[Part], group: dist.ProcessGroup) -> dict[int, list[Part]]:
+    """Return the parts of all ranks in `group`, by the global rank that reads them."""
     # `all_gather_object` would unpickle what comes from the network.
     encoded = msgspec.msgpack.encode(own)
     sizes = _all_gather(torch.tensor([len(encoded)]), group).flatten().tolist()
     padded = torch.frombuffer(bytearray(encoded.ljust(max(sizes))), dtype=torch.uint8)
     rows = _all_gather(padded, group).numpy()
-    return [
-        (dist.get_global_rank(group, rank), part)
+    parts = msgspec.msgpack.Decoder(list[Part])
+    return {
+        dist.get_global_rank(group, rank): parts.decode(rows[rank, :size].tobytes())
         for rank, size in enumerate(sizes)
-        for part in msgspec.msgpack.decode(rows[rank, :size].tobytes(), type=list[Part])
-    ]
+    }
 
 
 def broadcast(regions: Iterable[Region], source: int, group: dist.ProcessGroup) -> None:
-    """Give the `regions` of one parameter the values that they have on the rank `source`."""
-    for region in sorted(regions, key=lambda region: region.kind):
-        # NCCL lacks some dtypes, such as int16. A single element may have any stride.
-        bits = region.values.as_strided(region.values.shape, (1,)).view(torch.uint8)
-        if bits.is_cuda:
-            dist.broadcast(bits, source, group)
-            continue
-        for piece in bits.split(SEGMENT_BYTES):
-            dist.broadcast(on_gpu := piece.cuda(), source, group)
-            piece.copy_(on_gpu)
+    """Give `regions` the values that they have on the rank `source`, 16 MiB at a time."""
+    in_order = sorted(regions, key=lambda region: (region.parameter, region.kind))
+    # NCCL lacks some dtypes, such as int16. A single element may have any stride.
+    bits = (it.values.as_strided(it.values.shape, (1,)).view(torch.uint8) for it in in_order)
+    for pieces in in_segments(bits):
+        sizes = [*map(len, pieces)]
+        joined = torch.empty(sum(sizes), dtype=torch.uint8, device="cuda")
+        if is_source := source == dist.get_rank():
+            torch._foreach_copy_(joined.split(sizes), pieces)
+        dist.broadcast(joined, source, group)
+        if not is_source:
+            torch._foreach_copy_(pieces, joined.split(sizes))
 
 
 def _all_gather(own: Tensor, group: dist.ProcessGroup) -> Tensor:

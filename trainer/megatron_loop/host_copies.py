@@ -44,7 +44,7 @@ class HostCopies:
 
 def current_stream() -> torch.cuda.Stream:
     """Return the current CUDA stream. torch's function takes a dozen Python calls to build one."""
-    device = torch.cuda.current_device()
+    device = torch._C._cuda_getDevice() if _streams else torch.cuda.current_device()
     if (key := torch._C._cuda_getCurrentStream(device)) not in _streams:
         _streams[key] = torch.cuda.current_stream(device)
     return _streams[key]

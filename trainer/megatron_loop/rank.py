@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
 
@@ -308,7 +308,7 @@ def _default_to_own_gpu() -> None:
 
     from everstep.trainer.megatron_loop.communicators.c10d import run_barriers_on
 
-    run_barriers_on(_local_rank)
+    run_barriers_on(cache(_local_rank))
     # `set_device` would create the context, before the script has set all of its variables.
     cuda._lazy_call(lambda: cuda._maybe_exchange_device(_local_rank()))
 

@@ -31,14 +31,19 @@ class _Running(threading.local):
 
 
 class Patch:
-    """One function of Megatron. `on_call` runs before and after each of its hooked calls."""
+    """One function of Megatron.
 
-    def __init__(self, name: Name, on_call: Callable[[], None]) -> None:
+    The callbacks run before and after its first call in a plan, and each later hooked one.
+    """
+
+    def __init__(
+        self, name: Name, around_first: Callable[[], None], around_later: Callable[[], None]
+    ) -> None:
         self.declared: Declared = []
         self.declared_inner: Declared = []
         """The hooks that stay around Megatron's own function."""
         self.stays_inside = self.is_reassigned = False
-        self._name, self._on_call = name, on_call
+        self._name, self._around_first, self._around_later = name, around_first, around_later
         self._parameters = positional_names(name.signature())
         self._is_method = isinstance(name.place()[0], type)
         self._outer: Hooks = []
@@ -46,14 +51,14 @@ class Patch:
         self._assigned: dict[tuple[object, str], object] = {}
         """What each of the function's places held when it was last seen."""
         self._running = _Running()
-        self._is_idle = False
-        """Whether the function has no hooks in this plan, and has run `on_call` once."""
+        self._was_called = self._is_idle = False
+        """Whether the function has been called in this plan, and has no hooks in it."""
 
     def activate(self, attached: Mapping[type, object]) -> None:
         """Pass the function's calls through the permanent hooks and those of attached objects."""
         self._outer = _bound(self.declared, attached)
         self._inner = _bound(self.declared_inner, attached)
-        self._is_idle = False
+        self._was_called = self._is_idle = False
         # A script may import a function by name, so it is patched before the script can.
         # A method can wait until a plan needs it, which keeps a healthy job's layers unpatched.
         if not self._assigned and (self._outer or self._inner or not self._is_method):
@@ -98,24 +103,31 @@ class Patch:
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         function, running = getattr(*place), self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
-        # Layers are called too often to look for the script's assignments each time.
-        on_call: Callable[[], None] = (lambda: None) if self._is_method else self._on_call
+        # Layers are called too often to look for the script's assignments.
+        follows = not self._is_method
 
         @wraps(function)
         def entry(*given: Any, **named: Any) -> Any:
             if self._is_idle:
                 return function(*given, **named)
-            self._is_idle = not (self._inner or self._outer)
             inner, outer = self._inner if is_megatrons else [], running.function
             if outer is not None and outer is not function:
                 return Call(function, names, given, named, inner)()
-            on_call()
+            follow = self._around_later
+            if not self._was_called:
+                self._was_called, self._is_idle = True, not (self._inner or self._outer)
+                follow = self._around_first
+            if follows:
+                follow()
             running.function = function
             try:
-                return Call(function, names, given, named, inner + self._outer)()
+                if hooks := inner + self._outer:
+                    return hooks.pop()(Call(function, names, given, named, hooks))
+                return function(*given, **named)
             finally:
                 running.function = outer
-                on_call()
+                if follows:
+                    follow()
 
         _entries[entry] = self
         self._assigned[place] = entry

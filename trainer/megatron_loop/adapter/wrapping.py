@@ -32,7 +32,7 @@ class Call:
             # `Signature.bind` would take a tenth of a millisecond, a dozen times in each step.
             self._names = self._positional()
             positional = dict(zip(self._names, self._given, strict=True))
-            self._arguments = dict(**positional, **self._named)
+            self._arguments = dict(**positional, **self._named) if self._named else positional
         return self._arguments
 
     @arguments.setter

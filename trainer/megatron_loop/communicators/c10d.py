@@ -56,8 +56,9 @@ class Interceptor(Protocol):
     def create(self, call: Call) -> Any:
         """Handle a call of `_new_process_group_helper`."""
 
-    def launch(self, group: Any, name: str, given: tuple[Any, ...], run: Callable[[], Any]) -> Any:
-        """Handle a call of a group's method, which `run` carries out."""
+    @property
+    def launch(self) -> Callable[..., Any]:
+        """Handles a call of a group's method, as `launch(group, name, method, *arguments)`."""
 
 
 _interceptor: Interceptor | None = None
@@ -108,12 +109,9 @@ class _Intercepted:
     method: Any
 
     def __get__(self, group: Any, owner: type | None = None) -> Any:
-        bound, interceptor = self.method.__get__(group, owner), _interceptor
-        if interceptor is None or type(group) is not self.kind:
-            return bound
-        return lambda *given, **named: interceptor.launch(
-            group, self.name, given, partial(bound, *given, **named)
-        )
+        if (interceptor := _interceptor) is None or type(group) is not self.kind:
+            return self.method.__get__(group, owner)
+        return partial(interceptor.launch, group, self.name, self.method)
 
 
 @contextmanager

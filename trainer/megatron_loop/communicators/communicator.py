@@ -10,6 +10,7 @@ from weakref import ref
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.communicators import c10d, status
@@ -79,8 +80,8 @@ class Communicator:
         self.is_in_doubt = False
         """Whether a launch has failed or is stuck, so that the tally may be wrong."""
         self._tally, self._store = Tally(rank, self.size), _Relay()
-        self._works: set[ref[Any]] = set()
-        """A WeakSet would run Python twice more for each collective."""
+        self.works: set[ref[Any]] = set()
+        """The collectives that the script holds. A WeakSet would run Python twice more for each."""
         self._held_works: list[Any] = []
         self.backend = native(self._store, rank, self.size, options)
 
@@ -101,27 +102,22 @@ class Communicator:
             return digest("in doubt")
         return self._tally.share(self._collectives)
 
-    def launch(
-        self, name: str, given: tuple[Any, ...], run: Callable[[], Any], *, is_batched: bool
-    ) -> Any:
-        """Count a call of the process group's method `name`, and `run` it."""
+    def count(self, name: str, given: tuple[Any, ...], *, is_batched: bool) -> None:
+        """Count a call of the process group's method `name`, which is about to run."""
         channel, tally = WHOLE, self._tally
-        if name in c10d.MESSAGES and len(given) < 2:
-            self.is_in_doubt = True
-            return run()
-        if name in c10d.MESSAGES:
-            pair = (self.rank, int(given[1])) if name == "send" else (int(given[1]), self.rank)
-            tally.add_message(*pair, _bytes(given[0]))
-            channel = WHOLE if is_batched else pair
-        elif name in c10d.SAME_SIZE and given:
+        if name in c10d.SAME_SIZE and given:
             tally.common_bytes += _bytes(given[0])
         elif name in c10d.ALL_TO_ALL and len(given) > 1:
             tally.surplus_bytes += _bytes(given[1]) - _bytes(given[0])
-        if channel not in self.channels and name != c10d.END_BATCH:
+        elif name in c10d.MESSAGES:
+            if len(given) < 2:
+                self.is_in_doubt = True
+                return
+            pair = (self.rank, int(given[1])) if name == "send" else (int(given[1]), self.rank)
+            tally.add_message(*pair, _bytes(given[0]))
+            channel = WHOLE if is_batched else pair
+        if channel not in self.channels:
             self._meet(channel)
-        if (work := run()) is not None and name not in c10d.MESSAGES:
-            self._works.add(ref(work, self._works.discard))
-        return work
 
     def connect(self, group: Any, channels: Iterable[Channel]) -> None:
         """Connect `channels` now. In a step, each pipeline stage would wait for the one before.
@@ -143,7 +139,7 @@ class Communicator:
     def hold_works(self) -> None:
         """Remember the collectives for which the script has yet to wait."""
         # The training thread may be adding one.
-        self._held_works += [it for weak in self._works.copy() if (it := weak())]
+        self._held_works += [it for weak in self.works.copy() if (it := weak())]
 
     def release(self) -> None:
         """Let go of the process group's store and of the script's tensors.
@@ -175,7 +171,7 @@ class Communicator:
 
 
 def _bytes(tensors: Any) -> int:
-    while isinstance(tensors, (list, tuple)):
+    while type(tensors) is not Tensor and isinstance(tensors, (list, tuple)):
         if not tensors:
             return 0
         tensors = tensors[0]

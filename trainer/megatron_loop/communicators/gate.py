@@ -5,11 +5,18 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
+from weakref import ref
 
 import torch
 
-from everstep.trainer.megatron_loop.communicators.c10d import END_BATCH, START_BATCH
+from everstep.trainer.megatron_loop.communicators.c10d import (
+    END_BATCH,
+    MESSAGES,
+    SHUTDOWN,
+    START_BATCH,
+)
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
 from everstep.trainer.megatron_loop.errors import Interrupted
 
@@ -22,8 +29,8 @@ class _OpenBatches(threading.local):
 class Gate:
     """It lets a batch through whole, as one left open would swallow its thread's later launches."""
 
-    def __init__(self) -> None:
-        self.is_closed = False
+    def __init__(self, communicators: dict[Any, Communicator]) -> None:
+        self.is_closed, self._communicators = False, communicators
         self._inside: list[Communicator | None] = []
         """An entry for each launch that is under way, and for each open batch."""
         self._batches, self._left = _OpenBatches(), threading.Condition()
@@ -35,15 +42,12 @@ class Gate:
         return not self._inside and not self._has_batch_failed
 
     def launch(
-        self,
-        group: Any,
-        communicator: Communicator | None,
-        name: str,
-        given: tuple[Any, ...],
-        run: Callable[[], Any],
+        self, group: Any, name: str, method: Callable[..., Any], /, *given: Any, **named: Any
     ) -> Any:
-        """Run a group's method, or raise Interrupted."""
-        batches = self._batches.groups
+        """Run a group's method, or raise Interrupted. Every collective of a step comes here."""
+        if name == SHUTDOWN:
+            return self._shut_down(group, method)
+        communicator, batches = self._communicators.get(group), self._batches.groups
         # Entering comes before the check, so whoever closes the gate sees all that got through.
         self._inside.append(communicator)
         if self.is_closed and not batches:
@@ -51,14 +55,18 @@ class Gate:
             raise Interrupted
         try:
             if name == START_BATCH:
-                run()
+                method(group, *given, **named)
                 batches.append(group)
                 return self._inside.append(communicator)
             if name == END_BATCH:
-                return self._end_batch(group, communicator, run)
-            if communicator is None:
-                return run()
-            return communicator.launch(name, given, run, is_batched=bool(batches))
+                work = self._end_batch(group, communicator, partial(method, group, *given, **named))
+            else:
+                if communicator is not None:
+                    communicator.count(name, given, is_batched=bool(batches))
+                work = method(group, *given, **named)
+            if work is not None and communicator is not None and name not in MESSAGES:
+                communicator.works.add(ref(work, communicator.works.discard))
+            return work
         except BaseException:
             if communicator is not None:
                 communicator.is_in_doubt = True
@@ -76,6 +84,12 @@ class Gate:
         for communicator in filter(None, self._inside.copy()):
             communicator.is_in_doubt = True
 
+    def _shut_down(self, group: Any, method: Callable[[Any], None]) -> None:
+        # Once the gate is closed, a shutdown would end a kept backend, or wait for a lost rank.
+        if not self.is_closed:
+            method(group)
+            self._communicators.pop(group, None)
+
     def _end_batch(
         self, group: Any, communicator: Communicator | None, run: Callable[[], Any]
     ) -> Any:
@@ -85,9 +99,7 @@ class Gate:
         self._batches.groups.remove(group)
         self._leave(communicator)
         try:
-            return (
-                communicator.launch(END_BATCH, (), run, is_batched=True) if communicator else run()
-            )
+            return run()
         except BaseException:
             self._has_batch_failed = True
             raise

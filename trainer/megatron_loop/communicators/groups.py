@@ -32,8 +32,9 @@ class Groups:
 
     def __init__(self, assignment: Assignment, pool: Pool) -> None:
         self._assignment, self._pool = assignment, pool
-        self.gate, self.connections = Gate(), Connections()
         self.communicators: dict[Any, Communicator] = {}
+        self.gate, self.connections = Gate(self.communicators), Connections()
+        self.launch = self.gate.launch
         self.other_aborts: list[Callable[[], None]] = []
         self.why_cannot_stay, self.has_reached_steps = c10d.what_torch_lacks(), False
         self._why_none_are_kept, self._registering = "", threading.Lock()
@@ -60,16 +61,6 @@ class Groups:
             return self._create_on_nccl(call, tuple(map(int, ranks)))
         c10d.intercept_launches(type(created[0]))
         return created
-
-    def launch(self, group: Any, name: str, given: tuple[Any, ...], run: Callable[[], Any]) -> Any:
-        """Run a group's method, or raise Interrupted."""
-        if name != c10d.SHUTDOWN:
-            return self.gate.launch(group, self.communicators.get(group), name, given, run)
-        # Once the gate is closed, a shutdown would end a kept backend, or wait for a lost rank.
-        if not self.gate.is_closed:
-            run()
-            self.communicators.pop(group, None)
-        return None
 
     def others(self) -> list[Any]:
         """Return the process groups that have no `Communicator`."""

@@ -79,12 +79,12 @@ def test_a_barrier_names_the_gpu_that_torch_would_guess(monkeypatch):
 
 
 def test_the_gate_lets_an_open_batch_end_and_refuses_the_next():
-    gate, launched = Gate(), []
+    gate, launched = Gate({}), []
     for name in c10d.START_BATCH, "send", c10d.END_BATCH:
-        gate.launch("group", None, name, (), lambda: launched.append(gate.is_clear))
+        gate.launch("group", name, lambda _: launched.append(gate.is_clear))
         gate.is_closed = True
     with pytest.raises(Interrupted):
-        gate.launch("group", None, c10d.START_BATCH, (), pytest.fail)
+        gate.launch("group", c10d.START_BATCH, pytest.fail)
     assert launched == [False] * 3 and gate.is_clear
 
 
@@ -92,10 +92,9 @@ def test_a_native_backend_serves_a_second_native_group(monkeypatch):
     """Gloo stands in for NCCL, since the emulator's groups are written in Python."""
     options = SimpleNamespace(config=SimpleNamespace(), is_high_priority_stream=False)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    backend, gate = dist.ProcessGroupGloo(dist.HashStore(), 0, 1), Gate()
+    backend, gate = dist.ProcessGroupGloo(dist.HashStore(), 0, 1), Gate(communicators := {})
     kept = Communicator(Key("", ("worker",), 0), 1, lambda *_: backend, 0, options)
-    interceptor = SimpleNamespace(launch=lambda group, *call: gate.launch(group, kept, *call))
-    monkeypatch.setattr(c10d, "_interceptor", interceptor)
+    monkeypatch.setattr(c10d, "_interceptor", gate)
     for name in set(c10d._METHODS) & set(vars(dist.ProcessGroup)):
         monkeypatch.setattr(dist.ProcessGroup, name, vars(dist.ProcessGroup)[name])
     c10d.intercept_launches(dist.ProcessGroup)
@@ -103,6 +102,7 @@ def test_a_native_backend_serves_a_second_native_group(monkeypatch):
         kept.serve("", store := dist.HashStore(), timedelta(minutes=1))
         group = dist.ProcessGroup(store, 0, 1)
         group._register_backend(torch.device("cpu"), group.BackendType.GLOO, kept.backend)
+        communicators[group] = kept
         work = group.allreduce([torch.ones(1)])
         kept.hold_works()
         kept.release()

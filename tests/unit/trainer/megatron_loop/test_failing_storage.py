@@ -209,8 +209,9 @@ def test_printing_continues_while_the_log_stalls_and_loses_no_line():
         for number in range(500):
             print(f"{number:1000}", flush=True)
         os.write(2, b"printed\\n")
+        os.read(0, 1)
     """
-    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen([sys.executable, "-c", program], **pipes) as process:
         assert process.stderr.readline() == b"printed\n"
-        assert list(map(int, process.stdout)) == list(range(500))
+        assert [int(process.stdout.readline()) for _ in range(500)] == list(range(500))

@@ -29,7 +29,13 @@ from everstep.trainer.megatron_loop.adapter.in_place.owners import (
     homes_of,
     package_of,
 )
-from everstep.trainer.megatron_loop.adapter.in_place.records import ABSENT, Items, Names, Slots
+from everstep.trainer.megatron_loop.adapter.in_place.records import (
+    ABSENT,
+    Items,
+    LibraryNames,
+    Names,
+    Slots,
+)
 
 _DEEPEST: Final = 4
 """The levels of objects and containers below a global that are reset with it."""
@@ -149,14 +155,14 @@ class Modules:
         return is_new
 
     def _record_functions(self, module: str, contents: dict[str, Any]) -> None:
-        self._patchable.append(names := Names(module, contents))
+        self._patchable.append(names := LibraryNames(module, contents))
         if module.startswith(_COMPILER):
             return
         for name, value in names.saved.items():
             if issubclass(type(value), type):
                 if id(value) not in self._seen and not self._has_state(value):
                     self._seen[id(value)] = value
-                    self._patchable.append(Names(f"{value.__module__}.{name}", value))
+                    self._patchable.append(LibraryNames(f"{value.__module__}.{name}", value))
             # torch keeps the hooks of all modules and of all optimizers in such globals.
             elif type(value) is OrderedDict and name.startswith("_global_") and self._is_new(value):
                 self._reset.append(Names(f"{module}.{name}", value))

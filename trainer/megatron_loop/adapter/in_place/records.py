@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from operator import is_
-from types import MemberDescriptorType
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final
 
 ABSENT: Final = object()
@@ -47,24 +47,16 @@ class Slots(MutableMapping[str, Any]):
 class Names:
     """The entries of a dict, or the attributes of a class. `path` names it in messages."""
 
-    __slots__ = ("_keys", "_owner", "_values", "path", "saved")
+    __slots__ = ("_owner", "path", "saved")
 
     def __init__(self, path: str, owner: type | dict[Any, Any] | Slots) -> None:
         self.path, self._owner = path, owner
-        self._keys: Collection[Any]
-        self._values: Collection[Any]
-        if isinstance(owner, dict):
-            # A subclass of dict may do anything when it is read.
-            self._keys, self._values = dict.keys(owner), dict.values(owner)
-        else:
-            entries = vars(owner) if isinstance(owner, type) else owner
-            self._keys, self._values = entries.keys(), entries.values()
         self.saved = self._read()
 
     def changes(self) -> dict[Any, Any]:
         """Return the present values of the names that were assigned or deleted."""
-        saved = self.saved
-        if _are_same(self._values, saved.values()) and _are_same(self._keys, saved):
+        saved, live = self.saved, self._live()
+        if _are_same(live.values(), saved.values()) and _are_same(live, saved):
             return {}
         now = dict.fromkeys(saved, ABSENT) | self._read()
         return {name: it for name, it in now.items() if it is not saved.get(name, ABSENT)}
@@ -83,15 +75,32 @@ class Names:
         else:
             setattr(self._owner, name, value)
 
-    def _read(self) -> dict[Any, Any]:
+    def _live(self) -> dict[Any, Any] | MappingProxyType[str, Any]:
         if type(owner := self._owner) is dict:
-            return owner.copy()
+            return owner
         if isinstance(owner, type):
-            return vars(owner).copy()
+            return vars(owner)
         try:
-            return dict(zip(self._keys, self._values, strict=True))
-        except (RuntimeError, ValueError):  # Another thread has just added a name.
-            return self._read()
+            # A subclass of dict may do anything when it is read.
+            return dict(dict.items(owner) if isinstance(owner, dict) else owner)
+        except (RuntimeError, KeyError):  # Another thread has just added or deleted a name.
+            return self._live()
+
+    def _read(self) -> dict[Any, Any]:
+        return self._live().copy()
+
+
+class LibraryNames(Names):
+    """A library's module or class. A recovery compares thousands, so it skips their keys.
+
+    That only misses a name that was replaced by another with the same value and position.
+    """
+
+    __slots__ = ()
+
+    def changes(self) -> dict[Any, Any]:
+        is_same = _are_same(self._live().values(), self.saved.values())
+        return {} if is_same else super().changes()
 
 
 class Items:

@@ -296,8 +296,12 @@ class OptimizerState:
                 for shard, elements in own
                 if shard.group is group
             ]
-            for rank, (name, start, stop, forms) in gather_parts(parts, group):
-                broadcast(regions(shared[name], range(start, stop), forms), rank, group)
+            for rank, read in gather_parts(parts, group).items():
+                of_parts = (
+                    regions(shared[name], range(start, stop), forms)
+                    for name, start, stop, forms in read
+                )
+                broadcast(chain.from_iterable(of_parts), rank, group)
 
 
 def leaves(optimizer: Any) -> Iterator[Any]:

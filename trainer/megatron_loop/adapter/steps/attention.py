@@ -34,10 +34,7 @@ def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> None:
         if type(core).__name__ in _CLASSES
     ]
     for core, projection in {layers[(len(layers) - 1) // 2], layers[-1]} if layers else ():
-        layer = _Layer(core, timer)
-        _wrap_forward(core, layer.attend)
-        if projection is not None:
-            _wrap_forward(projection, layer.project)
+        _wrap_forward(core, _Layer(core, projection, timer).attend)
 
 
 def _wrap_forward(module: nn.Module, wrapper: Callable[..., Any]) -> None:
@@ -48,26 +45,33 @@ def _wrap_forward(module: nn.Module, wrapper: Callable[..., Any]) -> None:
 class _Layer:
     """Times either the `core` attention of a layer, or the projection that follows it."""
 
-    def __init__(self, core: Any, timer: Timer) -> None:
-        self._core, self._timer, self._shapes = core, timer, set[Any]()
+    def __init__(self, core: Any, projection: nn.Module | None, timer: Timer) -> None:
+        self._core, self._projection, self._timer = core, projection, timer
+        self._shapes, self._times_projection = set[Any](), False
         self._skips_padding = type(core).__name__ == "TEDotProductAttention"
-        self._times_projection = core.config.context_parallel_size > 1 or any(
-            getattr(core.config, name, False) for name in _SHARING
-        )
+        config = core.config
+        if config.context_parallel_size > 1 or any(getattr(config, it, False) for it in _SHARING):
+            self._time_projection()
 
     def attend(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        call = partial(forward, *given, **named)
+        is_packed = named.get("packed_seq_params") is not None
+        if is_packed or (self._skips_padding and "padding" in str(named.get("attn_mask_type"))):
+            self._time_projection()
         if self._core.training and len(self._shapes) < 2:
             self._shapes.add(given[0].shape if given else None)
-        is_packed = named.get("packed_seq_params") is not None
-        is_padded = self._skips_padding and "padding" in str(named.get("attn_mask_type"))
-        self._times_projection |= is_packed or is_padded
         # Ranks meet a second shape in different steps, so they could not switch together then.
-        return call() if self._times_projection or len(self._shapes) > 1 else self._timer(call, 1)
+        if self._times_projection or len(self._shapes) > 1:
+            return forward(*given, **named)
+        return self._timer(partial(forward, *given, **named), 1)
 
-    def project(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _time_projection(self) -> None:
+        if not self._times_projection and self._projection is not None:
+            _wrap_forward(self._projection, self._project)
+        self._times_projection = True
+
+    def _project(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
         linear: Any = sys.modules.get(_LINEAR)
-        if not (self._times_projection and given and hasattr(linear, "general_gemm")):
+        if not (given and hasattr(linear, "general_gemm")):
             return forward(*given, **named)
         matmul, tokens = linear.general_gemm, math.prod(given[0].shape[:-1])
 
