@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any, NoReturn
 
 import psutil
@@ -88,10 +89,19 @@ def end_orphans(but: Collection[Child]) -> None:
     The kernel has made them children of this process, which requested that with `adopt_orphans`.
     """
     spared = {child.pid for child in but}
-    while orphans := [p.pid for p in psutil.Process().children() if p.pid not in spared]:
+    while orphans := _children() - spared:
         for pid in orphans:
             os.kill(pid, signal.SIGKILL)
             os.waitpid(pid, 0)
+
+
+def _children() -> set[int]:
+    """Return the children of this process, which has one thread."""
+    try:
+        return {*map(int, Path("/proc/thread-self/children").read_bytes().split())}
+    except FileNotFoundError:
+        # This reads the status of every process on the host, while a recovery waits.
+        return {child.pid for child in psutil.Process().children()}
 
 
 def exit_like_child(code: int) -> NoReturn:

@@ -290,7 +290,6 @@ class Supervisor:
         config = updated(self._config, start.plan.snapshots.command)
         self._assignment = Assignment(self._spec, config, start.plan, start.place)
         self._pause = None
-        self._end_store()
         self._assign()
         self._host_store(self._assignment)
 
@@ -340,7 +339,13 @@ class Supervisor:
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 
     def _host_store(self, assignment: Assignment) -> None:
-        if hosts_store(assignment):
+        if not (is_host := hosts_store(assignment)) or (self._store and self._store.has_ended):
+            self._end_store()
+        if self._store is not None:
+            # All ranks would wait for a fork. `_check_store` notices if the process has just died.
+            with suppress(OSError):
+                self._store.connection.send(assignment)
+        elif is_host:
             self._store = Child(partial(host_store, assignment), self._connections)
 
     def _end_store(self) -> None:

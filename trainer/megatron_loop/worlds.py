@@ -16,6 +16,7 @@ from setproctitle import setproctitle
 
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.children import receive
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.interruption import Interruption
 from everstep.trainer.megatron_loop.signed_store import SignedStore
@@ -69,10 +70,18 @@ def hosts_store(assignment: Assignment) -> bool:
 
 
 def host_store(assignment: Assignment, worker: Connection) -> None:
-    """Serve the TCPStore of a world or node, in a process that its `worker` ends with the rank.
+    """Serve the TCPStore of a world or node, and a new one for each plan that the `worker` sends.
 
     As under torchrun, the store thus exists before the script has imported torch.
     """
+    while True:
+        store, rendezvous = _publish_store(assignment)
+        assignment = receive(worker)
+        rendezvous.close()
+        del store
+
+
+def _publish_store(assignment: Assignment) -> tuple[dist.TCPStore, RendezvousStore]:
     spec = assignment.spec
     setproctitle(f"everstep {assignment.config.job} {spec.member} store")
     if _node_has_own_store(assignment):
@@ -83,7 +92,7 @@ def host_store(assignment: Assignment, worker: Connection) -> None:
     # The agent keeps a generation's keys only while one of its clients is connected.
     rendezvous = RendezvousStore(agent, FOREVER.total_seconds(), spec.token)
     rendezvous.set(key, f"{host}:{store.port}")
-    worker.poll(None)
+    return store, rendezvous
 
 
 def serve_store(host: str) -> dist.TCPStore:
