@@ -141,6 +141,10 @@ class KilledJob:
         if not found or self.is_complete:
             print("no damage: " + ("the job is complete" if found else "no checkpoint"), flush=True)
             return
+        # A run that has lost its only sound checkpoint halts instead of starting over.
+        if all(verify(str(self.location), each.manifest.id) for each in found[1:]):
+            print("no damage: no older checkpoint is sound", flush=True)
+            return
         folder = Path(found[0].folder)
         names = [MANIFEST, *(each.name for each in found[0].manifest.files)]
         # An earlier damage may have removed one.
