@@ -233,5 +233,5 @@ def _with_avoided(plan: Plan, situation: Situation, otherwise: str) -> Plan:
     """Add to the explanation of `plan` why it uses GPUs that are quarantined or due to leave."""
     placed = {member.device for _, member in plan.placement}
     names = ", ".join(few(map(str, sorted(placed & situation.avoided))))
-    why = f"quarantined or leaving GPUs are used ({names}), because otherwise {otherwise}"
+    why = f"suspect, quarantined or leaving GPUs are used ({names}), because otherwise {otherwise}"
     return replace(plan, reason=f"{plan.reason}; {why}")
