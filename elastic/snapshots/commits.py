@@ -66,6 +66,10 @@ class Commits:
         """Whether the vote that has begun may make the plan keep its first older snapshot."""
         return not self._older and any(map(self._is_due, self._voted_on))
 
+    def give_up_earlier_plans(self) -> None:
+        """Have the first commit free the older snapshots of earlier plans too."""
+        self._keeps_older = False
+
     def begin_vote(self) -> tuple[int, ...]:
         """Begin the ranks' vote on committing snapshots, and return the steps that it covers."""
         self._voted_on = self.under_way

@@ -119,6 +119,7 @@ class SnapshotSchedule:
         self._use_slots(later)
         if at_first < later:
             self._commits.most_slots = 1
+            self._commits.give_up_earlier_plans()
 
     def use_freed_memory(self) -> None:
         """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.

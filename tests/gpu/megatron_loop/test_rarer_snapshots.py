@@ -93,6 +93,34 @@ def test_a_job_does_without_snapshots_only_while_it_is_too_small_for_them(tmp_pa
     assert "2 copies of the state" in everstep("status", job.run.directory).output
 
 
+def run_out_of_memory_at_pause():
+    """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
+    from everstep.trainer.megatron_loop.steps import PAUSE, Steps
+
+    def count(steps, plain=Steps._count_vote):
+        if PAUSE in (agreed := plain(steps)):
+            steps._schedule.use_freed_memory = partial(steps._schedule._use_slots, 0)
+        return agreed
+
+    Steps._count_vote = count
+
+
+@pytest.mark.chaos
+def test_a_pause_that_turns_snapshots_off_saves_a_checkpoint(tmp_path):
+    flags = FLAGS, SHARDED, "--global-batch-size 8 --train-iters 14 --save saved --save-interval 99"
+    job = run_job(
+        tmp_path,
+        *flags,
+        script=SCRIPT,
+        faults=[kill(3, "backward", 1, heal_at_step=5)],
+        patches=[run_out_of_memory_at_pause, partial(wait_for_growth, 9)],
+        transformer_engine=True,
+    )
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    grown = job.entries("plan")[-1]
+    assert (grown["state_source"], grown["lost_steps"]) == ("checkpoint", 0)
+
+
 @pytest.mark.chaos
 def test_one_slow_rank_spaces_out_all_snapshots_and_a_recovery_is_still_checked(stock, tmp_path):
     flags = SMALL, TUNED, "--train-iters 44"

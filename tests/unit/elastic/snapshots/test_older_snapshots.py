@@ -38,6 +38,16 @@ def test_without_the_policy_or_the_memory_a_rank_has_three_slots(options):
     assert steps_of(node.fence(3)) == [37, 38, 39]
 
 
+def test_a_plan_that_is_short_of_memory_frees_all_earlier_snapshots_with_its_first_commit():
+    train(node := HeldShards(), 1, range(20))
+    node.keep(2, SnapshotId(1, 19))
+    (commits := Commits(EVERY, 20)).give_up_earlier_plans()
+    node.add(SlotId(2, 0, commits.take_slot(20)), 20, 1, "state")
+    commits.begin_vote()
+    node.release(SnapshotId(2, commits.count([])), commits.older)
+    assert steps_of(node.fence(3)) == [20]
+
+
 def test_a_snapshot_is_always_old_enough_despite_recoveries_and_a_slow_network():
     rng = random.Random(0)
     train(node := HeldShards(), 1, range(20))
