@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 5a7aa5bbca42b542101719b0dc2690a9008a4f7d7209519954664201afa1f482
+    everstep/pods: 4ed2e9a1ebb45a61c9f9051b2d0f6b06cfb3729927c5e8927b9f6404599e54aa
 spec:
   replicatedJobs:
     - name: nodes

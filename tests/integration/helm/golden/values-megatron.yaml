@@ -749,7 +749,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-ab935af1
+  name: run1-upgrade-74fb07a2
   labels:
     helm.sh/chart: everstep-0.5.0
     app.kubernetes.io/version: "0.5.0"
@@ -793,7 +793,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=105806a30a140bbd7078f63afa5aa2d290c7e6b138ccd8ea82676edcf0a73e98
+        - --checksum=066fd6f8affa0e608a286e7931a54d1fc255c3ab9390a6820929dc9cfdaaab88
         command:
         - everstep
         - upgrade

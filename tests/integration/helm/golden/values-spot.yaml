@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: 1a04ff626b9a4683ae0d52bd0c401c4e5b54dd900d39f375ac527e9e3d95cfdb
+    everstep/pods: 52d2d12e4dd13dac914c7d775780e0a876feca694033671dc1ea894cdb6385b3
 spec:
   completionMode: Indexed
   completions: 17
