@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 from megatron.core.models.gpt import GPTModel
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_with_transformer_engine_spec
-from megatron.training import get_args
+from megatron.training import get_args, global_vars
 
 CUES = Path("cues")
 layer = get_gpt_layer_with_transformer_engine_spec()
@@ -23,6 +23,12 @@ def cue(name):
         return float((CUES / name).read_text())
     except FileNotFoundError:
         return None
+
+
+def iteration():
+    """From version 0.21 on, `curr_iteration` stays 0."""
+    state = getattr(global_vars, "get_train_state", get_args)()
+    return max(state.iteration, get_args().curr_iteration)
 
 
 def upload_metrics():
@@ -40,7 +46,7 @@ def troubled(*given, **named):
         if cue("logger"):
             (logger := threading.Thread(target=upload_metrics, daemon=True)).start()
             logger.join()
-        if (step := cue("oom")) and get_args().curr_iteration >= step:
+        if (step := cue("oom")) and iteration() >= step:
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.50 GiB.")
     return forward(*given, **named)
 
