@@ -9,7 +9,7 @@ from pathlib import Path
 
 from megatron.core.optimizer.optimizer import ChainedOptimizer
 from megatron.core.transformer.attention import SelfAttention
-from megatron.training import get_args
+from megatron.training.global_vars import get_train_state
 
 
 def build(attention, *given, **named):
@@ -18,7 +18,7 @@ def build(attention, *given, **named):
 
 
 def has_overflow(optimizer):
-    return plain_has_overflow(optimizer) or get_args().curr_iteration in (1, 2)
+    return plain_has_overflow(optimizer) or get_train_state().iteration in (1, 2)
 
 
 plain_build, SelfAttention.__init__ = SelfAttention.__init__, build
