@@ -7,6 +7,7 @@ stored, so they work for the snapshots of any version and any number of replicas
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from itertools import islice
 from typing import Any, Final
 
@@ -45,11 +46,12 @@ def weighted_sums(words: dict[str, Tensor]) -> dict[str, int]:
     """Sum flat tensors of integers with a factor per position, so that changes do not cancel."""
     if not words:
         return {}
-    longest = max(words.values(), key=len)
+    longest = max(words.values(), key=Tensor.numel)
     factors = torch.arange(1, min(len(longest), PIECE) + 1, device=longest.device)
     factors.mul_(0x2545F4914F6CDD1D).bitwise_xor_(factors >> 29).bitwise_or_(1)
-    pieces = {name: each.split(PIECE) for name, each in words.items()}
-    sums = [it.long().mul_(factors[: len(it)]).sum() for some in pieces.values() for it in some]
+    pieces = {name: it.split(PIECE) if it.numel() > PIECE else [it] for name, it in words.items()}
+    first = cache(lambda count: factors[:count])
+    sums = [it.mul(first(it.numel())).sum() for some in pieces.values() for it in some]
     totals = iter(torch.stack(sums).tolist())
     return {name: hash(tuple(islice(totals, len(some)))) for name, some in pieces.items()}
 

@@ -10,6 +10,7 @@ still run once per call (`patches`).
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -42,6 +43,8 @@ class Feature:
     """The names that the feature reads, sets or calls, but does not hook."""
     inside: tuple[str, ...] = ()
     """The functions whose hooks, of all features, move around a replacement but not a wrapper."""
+    helpers: tuple[str, ...] = ()
+    """The hooked functions that run none of the script's code, so it assigns nothing in them."""
     set_up: Callable[[], None] | None = None
     """A change to Megatron that is not a hook, and is made once."""
 
@@ -81,6 +84,9 @@ def install(features: Iterable[Feature]) -> None:
                 function.declared_inner.append((kind, hook))
         for text in feature.inside:
             _patch_of(Name.parse(text)).stays_inside = True
+        for name in map(Name.parse, feature.helpers):
+            if not name.missing():
+                _patch_of(name).is_helper = True
     _activate()
 
 
@@ -116,7 +122,7 @@ def _list_known() -> None:
     for function in _patches.values():
         for owner, name, known in function.known():
             if not isinstance(owner, type):
-                by_owner.setdefault(owner, {})[name] = known
+                by_owner.setdefault(owner, {})[sys.intern(name)] = known
     _known[:] = [(read := itemgetter(*it), vars(owner), read(it)) for owner, it in by_owner.items()]
 
 

@@ -42,7 +42,7 @@ class Patch:
         self.declared: Declared = []
         self.declared_inner: Declared = []
         """The hooks that stay around Megatron's own function."""
-        self.stays_inside = self.is_reassigned = False
+        self.stays_inside = self.is_helper = self.is_reassigned = False
         self._name, self._around_first, self._around_later = name, around_first, around_later
         self._parameters = positional_names(name.signature())
         self._is_method = isinstance(name.place()[0], type)
@@ -51,6 +51,7 @@ class Patch:
         self._assigned: dict[tuple[object, str], object] = {}
         """What each of the function's places held when it was last seen."""
         self._running = _Running()
+        self._follow: Callable[[], None] | None = None
         self._was_called = self._is_idle = False
         """Whether the function has been called in this plan, and has no hooks in it."""
 
@@ -100,11 +101,16 @@ class Patch:
     def _leads_to_hooks(self, function: object) -> bool:
         return self in map(_patch_of, origins.callees(function))
 
+    def _begin_calls(self) -> Callable[[], None] | None:
+        """Return what runs around the first call in a plan, and choose that for later ones."""
+        self._was_called, self._is_idle = True, not (self._inner or self._outer)
+        # Layers are called too often to look for the script's assignments.
+        self._follow = None if self._is_method or self.is_helper else self._around_later
+        return None if self._is_method else self._around_first
+
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         function, running = getattr(*place), self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
-        # Layers are called too often to look for the script's assignments.
-        follows = not self._is_method
 
         @wraps(function)
         def entry(*given: Any, **named: Any) -> Any:
@@ -113,11 +119,8 @@ class Patch:
             inner, outer = self._inner if is_megatrons else [], running.function
             if outer is not None and outer is not function:
                 return Call(function, names, given, named, inner)()
-            follow = self._around_later
-            if not self._was_called:
-                self._was_called, self._is_idle = True, not (self._inner or self._outer)
-                follow = self._around_first
-            if follows:
+            follow = self._follow if self._was_called else self._begin_calls()
+            if follow:
                 follow()
             running.function = function
             try:
@@ -126,7 +129,7 @@ class Patch:
                 return function(*given, **named)
             finally:
                 running.function = outer
-                if follows:
+                if follow:
                     follow()
 
         _entries[entry] = self

@@ -12,6 +12,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStar
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
     without="A recovery loads the newest checkpoint, whose weights are not checked for NaN.",
+    helpers=("update_num_microbatches?",),
     hooks={
         LoopStart: {"update_num_microbatches?": LoopStart.update_batch_size},
         SavedEntries: {

@@ -122,6 +122,7 @@ MEGATRON_LM: Final = Feature(
     },
     # A script's wrapper sees a recovery as a load.
     inside=("load_checkpoint",),
+    helpers=("num_floating_point_operations?", "maybe_finalize_async_save"),
     inner_hooks={
         MegatronLoads: {
             "setup_model_and_optimizer": MegatronLoads.load_without_flag,
