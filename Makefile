@@ -139,7 +139,8 @@ chaos: setup-all conda-setup $(CONDA)/packages/loaders $(CONDA)/packages/nvrx te
 	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
 	$(call conda-pytest) -m chaos $(ENGINE_TESTS) tests/gpu/megatron_loop
 	$(call conda-pytest,$(MUON)) -m chaos tests/gpu/megatron_loop/test_muon.py tests/gpu/megatron_loop/test_reference_model.py
-	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos tests/gpu/megatron_loop/test_asynchronous_saves.py tests/gpu/megatron_loop/test_nvlink_domains.py
+	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
+		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py)
 	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST) -n 2 --dist loadfile -m 'chaos or not chaos' \
 		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
 

@@ -11,7 +11,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.megatron_loop.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe
 from tests.gpu.megatron_loop.disturbances import lose_memory_with_workers, signal_the_job
 from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill
-from tests.gpu.megatron_loop.test_no_overhead import launched
+from tests.gpu.megatron_loop.test_no_overhead import launched, pin_before_first_copy
 from tests.gpu.megatron_loop.test_updates import run_with, update
 from tests.gpu.stock_megatron.bridge import with_bridge
 from tests.gpu.stock_megatron.oracle import run_stock
@@ -41,7 +41,7 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
 
 @pytest.mark.chaos
 def test_an_undisturbed_recipe_launches_what_stock_bridge_does(stock, tmp_path):
-    job, reference = run_recipe(tmp_path), stock(ranks=2, **STOCK)
+    job, reference = run_recipe(tmp_path, patches=[pin_before_first_copy]), stock(ranks=2, **STOCK)
     check_same_bits(job, reference)
     for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
         # Before the saves of the other two, everstep checks that the weights are finite.

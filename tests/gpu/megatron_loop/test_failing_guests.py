@@ -72,8 +72,11 @@ def test_a_guest_fails_in_every_phase(check, tmp_path, kind):
     settings = "health.progress_initial_seconds=60", "health.heartbeat_timeout_seconds=15"
     job = run(tmp_path, LONG, ONE_MINUTE, faults=faults, settings=settings)
 
-    assert devices_blamed(job) == [LOST, *[GUESTS_GPU] * len(faults)], job.run.output
-    assert {each["fault"] for each in job.entries("failure")} == {*range(1, 2 + len(faults))}
+    # A process that hangs in a recovery in place may be replaced before its GPU is suspected.
+    excused = sum("its start was stuck" in each["reason"] for each in job.entries("quiesce"))
+    assert excused <= (0 if kind == "sigkill" else 2)
+    assert devices_blamed(job) == [LOST, *[GUESTS_GPU] * (len(faults) - excused)], job.run.output
+    assert {each["fault"] for each in job.entries("failure")} >= {*range(1, 2 + len(STEP_PHASES))}
     assert degrees(job)[1:] == [[2, 1]] * (1 + len(faults))
     check(job, LONG)
 

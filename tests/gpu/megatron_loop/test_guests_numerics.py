@@ -91,7 +91,7 @@ SLOW = {
         f"{TP2} {BUCKETS} --context-parallel-size 2 --bf16", 8, [2, 2, 1, 1], tolerance=5e-3
     ),
     "two optimizer instances": Case(
-        f"{TP2} {BUCKETS} --num-distributed-optimizer-instances 2", 8, [2, 2, 2]
+        f"{TP2} {BUCKETS} --num-distributed-optimizer-instances 2", 8, [2, 2, 1, 1]
     ),
     "mean loss, frozen weights": Case(
         f"{TP2} {BUCKETS} --mean-loss --freeze linear_fc1",
