@@ -9,6 +9,7 @@ and subtracted.
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections import defaultdict
@@ -92,11 +93,15 @@ class Probe:
         yield from range(LEARNING_STEPS)
         _monitoring.set_events(self._tool, 0)
 
+        # The probe's own records would cause a collection in every step, on anybody's time.
+        gc.disable()
         self._listen(self._enter, self._leave)
         totals = yield from self._time(STEPS, self._borders)
         for code in self._ours:
             self._accounts[id(code)] = f"{Path(code.co_filename).name} {code.co_qualname}"
         functions = yield from self._time(DETAILED_STEPS, self._borders + self._ours)
+        gc.collect()
+        gc.enable()
 
         recorder, holds = Holds(), []
         for step in range(STEPS):
