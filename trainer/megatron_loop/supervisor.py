@@ -20,7 +20,6 @@ import signal
 import time
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
@@ -118,6 +117,8 @@ class Supervisor:
         self._rank: Child | None = None
         self._standby: Child | None = None
         self._store: Child | None = None
+        self._next_store: Child | None = None
+        """The store's successor, which is forked while the ranks leave their step."""
         self._checker: UpdateChecker | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(
@@ -270,6 +271,8 @@ class Supervisor:
                 case restarts.StopRank(order):
                     self._pause = msgspec.msgpack.encode(order)
                     self._tell_rank(self._pause)
+                    if order.in_place and self._store and not self._next_store:
+                        self._next_store = Child(host_store, self._connections)
                 case restarts.RestAsSpare():
                     self._tell_rank(msgspec.msgpack.encode(Assigned(None)))
                 case restarts.KillRank():
@@ -339,20 +342,21 @@ class Supervisor:
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 
     def _host_store(self, assignment: Assignment) -> None:
-        if not (is_host := hosts_store(assignment)) or (self._store and self._store.has_ended):
-            self._end_store()
-        if self._store is not None:
-            # All ranks would wait for a fork. `_check_store` notices if the process has just died.
+        """Replace the TCPStore. All ranks wait for the new one, so it comes first."""
+        store = None
+        if hosts_store(assignment):
+            store, self._next_store = self._next_store or Child(host_store, self._connections), None
+            # `_check_store` notices if the process has died.
             with suppress(OSError):
-                self._store.connection.send(assignment)
-        elif is_host:
-            self._store = Child(partial(host_store, assignment), self._connections)
+                store.connection.send(assignment)
+        self._end_store()
+        self._store = store
 
     def _end_store(self) -> None:
-        if self._store is not None:
-            self._store.kill()
-            self._store.join()
-            self._store = None
+        for store in filter(None, (self._store, self._next_store)):
+            store.kill()
+            store.join()
+        self._store = self._next_store = None
 
     def _check_store(self) -> None:
         """Report the end of the TCPStore, for which starting ranks would wait forever."""
@@ -373,7 +377,7 @@ class Supervisor:
         checker = self._checker.child if self._checker else None
         return [
             child
-            for child in (self._rank, self._standby, self._store, checker)
+            for child in (self._rank, self._standby, self._store, self._next_store, checker)
             if child is not None
         ]
 

@@ -69,19 +69,12 @@ def hosts_store(assignment: Assignment) -> bool:
     return rank == 0 or (rank == assignment.ranks_on_node[0] and _node_has_own_store(assignment))
 
 
-def host_store(assignment: Assignment, worker: Connection) -> None:
-    """Serve the TCPStore of a world or node, and a new one for each plan that the `worker` sends.
+def host_store(worker: Connection) -> None:
+    """Serve the TCPStore of a world or node, in a process that its `worker` ends with the rank.
 
     As under torchrun, the store thus exists before the script has imported torch.
     """
-    while True:
-        store, rendezvous = _publish_store(assignment)
-        assignment = receive(worker)
-        rendezvous.close()
-        del store
-
-
-def _publish_store(assignment: Assignment) -> tuple[dist.TCPStore, RendezvousStore]:
+    assignment: Assignment = receive(worker)
     spec = assignment.spec
     setproctitle(f"everstep {assignment.config.job} {spec.member} store")
     if _node_has_own_store(assignment):
@@ -92,7 +85,7 @@ def _publish_store(assignment: Assignment) -> tuple[dist.TCPStore, RendezvousSto
     # The agent keeps a generation's keys only while one of its clients is connected.
     rendezvous = RendezvousStore(agent, FOREVER.total_seconds(), spec.token)
     rendezvous.set(key, f"{host}:{store.port}")
-    return store, rendezvous
+    worker.poll(None)
 
 
 def serve_store(host: str) -> dist.TCPStore:
