@@ -56,7 +56,7 @@ class _Relay:
     def _write_all(self) -> None:
         while True:
             write, left, writing = self._queue.get()
-            with suppress(ValueError):  # The script has closed the stream.
+            with suppress(Exception):  # The script may have closed the stream.
                 while left:
                     left = left[write(left) :]
             writing.release()

@@ -46,6 +46,9 @@ def broadcast(regions: Iterable[Region], source: int, group: dist.ProcessGroup) 
     # NCCL lacks some dtypes, such as int16. A single element may have any stride.
     bits = (it.values.as_strided(it.values.shape, (1,)).view(torch.uint8) for it in in_order)
     for pieces in in_segments(bits):
+        if len(pieces) == 1 and pieces[0].is_cuda:
+            dist.broadcast(pieces[0], source, group)
+            continue
         sizes = [*map(len, pieces)]
         joined = torch.empty(sum(sizes), dtype=torch.uint8, device="cuda")
         if is_source := source == dist.get_rank():

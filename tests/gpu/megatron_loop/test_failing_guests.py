@@ -76,7 +76,8 @@ def test_a_guest_fails_in_every_phase(check, tmp_path, kind):
     excused = sum("its start was stuck" in each["reason"] for each in job.entries("quiesce"))
     assert excused <= (0 if kind == "sigkill" else 2)
     assert devices_blamed(job) == [LOST, *[GUESTS_GPU] * (len(faults) - excused)], job.run.output
-    assert {each["fault"] for each in job.entries("failure")} >= {*range(1, 2 + len(STEP_PHASES))}
+    missing = {*range(1, 2 + len(faults))} - {each["fault"] for each in job.entries("failure")}
+    assert len(missing) == excused and missing <= {len(faults), len(faults) + 1}
     assert degrees(job)[1:] == [[2, 1]] * (1 + len(faults))
     check(job, LONG)
 

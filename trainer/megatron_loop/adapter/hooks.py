@@ -63,7 +63,7 @@ class Feature:
 _installed: set[Feature] = set()
 _patches: dict[tuple[object, str], Patch] = {}
 _known: list[tuple[Callable[[Any], object], Mapping[str, object], object]] = []
-"""For each module: what reads its patched names, its dict, and what they last held."""
+"""For each module or class: what reads its patched names, its dict, and what they last held."""
 _attached: dict[type, object] = {}
 _replaced = ExitStack()
 
@@ -97,32 +97,29 @@ def attach(*objects: object) -> None:
 
 
 def follow_script() -> None:
-    """Put the hooks around the functions and methods that the script has assigned in Megatron."""
-    for function in _patches.values():
-        function.follow_script()
-    _list_known()
+    """Put the hooks around the functions that the script has assigned in Megatron.
 
-
-def _follow_modules() -> None:
-    """Do the same if the script has assigned a function, which is quick enough for every step.
-
-    It may do so at any time, and nothing reports a write to a module's dict.
+    This runs before and after each hooked function, because a script may assign at any time, and
+    nothing reports a write to a module's dict.
     """
     try:
         for read, held, known in _known:
             if read(held) != known:
-                return follow_script()
-    except KeyError:  # A name is not in its module's dict, so only the full check can tell.
-        follow_script()
-    return None
+                break
+        else:
+            return
+    except KeyError:
+        pass  # A name is not in its owner's dict, so only the full check below can tell.
+    for function in _patches.values():
+        function.follow_script()
+    _list_known()
 
 
 def _list_known() -> None:
     by_owner: dict[object, dict[str, object]] = {}
     for function in _patches.values():
         for owner, name, known in function.known():
-            if not isinstance(owner, type):
-                by_owner.setdefault(owner, {})[sys.intern(name)] = known
+            by_owner.setdefault(owner, {})[sys.intern(name)] = known
     _known[:] = [(read := itemgetter(*it), vars(owner), read(it)) for owner, it in by_owner.items()]
 
 
@@ -165,7 +162,7 @@ def _found(table: Table) -> list[tuple[Patch, Callable[..., Any]]]:
 
 def _patch_of(name: Name) -> Patch:
     if (place := name.place()) not in _patches:
-        _patches[place] = Patch(name, follow_script, _follow_modules)
+        _patches[place] = Patch(name, follow_script)
     return _patches[place]
 
 

@@ -31,19 +31,14 @@ class _Running(threading.local):
 
 
 class Patch:
-    """One function of Megatron.
+    """One function of Megatron. `on_call` runs before and after its hooked calls."""
 
-    The callbacks run before and after its first call in a plan, and each later hooked one.
-    """
-
-    def __init__(
-        self, name: Name, around_first: Callable[[], None], around_later: Callable[[], None]
-    ) -> None:
+    def __init__(self, name: Name, on_call: Callable[[], None]) -> None:
         self.declared: Declared = []
         self.declared_inner: Declared = []
         """The hooks that stay around Megatron's own function."""
         self.stays_inside = self.is_helper = self.is_reassigned = False
-        self._name, self._around_first, self._around_later = name, around_first, around_later
+        self._name, self._on_call = name, on_call
         self._parameters = positional_names(name.signature())
         self._is_method = isinstance(name.place()[0], type)
         self._outer: Hooks = []
@@ -105,8 +100,8 @@ class Patch:
         """Return what runs around the first call in a plan, and choose that for later ones."""
         self._was_called, self._is_idle = True, not (self._inner or self._outer)
         # Layers are called too often to look for the script's assignments.
-        self._follow = None if self._is_method or self.is_helper else self._around_later
-        return None if self._is_method else self._around_first
+        self._follow = None if self._is_method or self.is_helper else self._on_call
+        return None if self._is_method else self._on_call
 
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         function, running = getattr(*place), self._running
