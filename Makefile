@@ -127,22 +127,9 @@ kube-test: kube-install $(MEGATRON) $(VENV)/packages/engine ## Run the Helm char
 slurm-test: $(MEGATRON) $(VENV)/packages/engine ## Run jobs on a local Slurm cluster (needs `make system-tools`)
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) tests/e2e/slurm
 
-# These files of tests/e2e/jobs run a second time, on emulated GPUs.
-ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
-
-chaos: setup-all conda-setup $(CONDA)/packages/loaders $(CONDA)/packages/nvrx test-s3 test-vendor-all ## Run the long failure tests that CI only samples (hours, needs micromamba)
-	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
-	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
-	$(PYTEST) -m chaos tests/integration/processes
-	$(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/kubernetes
-	$(PYTEST) -n 2 --dist loadfile -m chaos tests --ignore tests/e2e/kubernetes --ignore tests/integration/processes
-	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
-	$(call conda-pytest) -m chaos $(ENGINE_TESTS) tests/gpu/megatron_loop
-	$(call conda-pytest,$(MUON)) -m chaos tests/gpu/megatron_loop/test_muon.py tests/gpu/megatron_loop/test_reference_model.py
-	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
-		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py)
-	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST) -n 2 --dist loadfile -m 'chaos or not chaos' \
-		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
+chaos: setup-all conda-setup ## Run the long failure tests that CI only samples (many hours, needs micromamba)
+	@$(PYTHON) -m tests.suites chaos-megatron-loop chaos-add-ons chaos-engine chaos-own-loop chaos-on-gpus \
+		chaos-processes chaos-kubernetes chaos-simulation test-s3 test-vendor-all
 
 PEERS := $(VENV)-peers
 bench: kube-install $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
@@ -261,6 +248,37 @@ test-installed: conda-install
 		&& PYTHONPATH=$$folder/startup $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
 
 # Suites of `make chaos`.
+
+chaos-megatron-loop: conda-setup $(CONDA)/packages/loaders
+	$(call conda-pytest) -m chaos tests/gpu/megatron_loop
+	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
+
+chaos-add-ons: conda-setup $(CONDA)/packages/nvrx
+	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
+	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
+		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py)
+
+chaos-engine: conda-setup
+	$(call conda-pytest) -m chaos $(ENGINE_TESTS)
+
+chaos-own-loop: setup-all
+	$(PYTEST) -n 2 --dist loadfile -m chaos tests --ignore tests/e2e/kubernetes --ignore tests/integration/processes
+
+# These files of tests/e2e/jobs run a second time, on emulated GPUs.
+ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
+chaos-on-gpus: $(STAMP)
+	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST) -n 2 --dist loadfile -m 'chaos or not chaos' \
+		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
+
+chaos-processes: $(STAMP)
+	$(PYTEST) -m chaos tests/integration/processes
+
+chaos-kubernetes: setup-all
+	$(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/kubernetes
+
+chaos-simulation: setup-all
+	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
+	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
 
 # The test that is left out needs a click that captures standard error separately.
 test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
