@@ -46,7 +46,6 @@ class Patch:
         self._assigned: dict[tuple[object, str], object] = {}
         """What each of the function's places held when it was last seen."""
         self._running = _Running()
-        self._follow: Callable[[], None] | None = None
         self._was_called = self._is_idle = False
         """Whether the function has been called in this plan, and has no hooks in it."""
 
@@ -96,13 +95,6 @@ class Patch:
     def _leads_to_hooks(self, function: object) -> bool:
         return self in map(_patch_of, origins.callees(function))
 
-    def _begin_calls(self) -> Callable[[], None] | None:
-        """Return what runs around the first call in a plan, and choose that for later ones."""
-        self._was_called, self._is_idle = True, not (self._inner or self._outer)
-        # Layers are called too often to look for the script's assignments.
-        self._follow = None if self._is_method or self.is_helper else self._on_call
-        return None if self._is_method else self._on_call
-
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         function, running = getattr(*place), self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
@@ -114,9 +106,11 @@ class Patch:
             inner, outer = self._inner if is_megatrons else [], running.function
             if outer is not None and outer is not function:
                 return Call(function, names, given, named, inner)()
-            follow = self._follow if self._was_called else self._begin_calls()
-            if follow:
-                follow()
+            # Layers are called too often to look for the script's assignments.
+            follows = not (self._is_method or (self.is_helper and self._was_called))
+            self._was_called, self._is_idle = True, not (self._inner or self._outer)
+            if follows:
+                self._on_call()
             running.function = function
             try:
                 if hooks := inner + self._outer:
@@ -124,8 +118,8 @@ class Patch:
                 return function(*given, **named)
             finally:
                 running.function = outer
-                if follow:
-                    follow()
+                if follows:
+                    self._on_call()
 
         _entries[entry] = self
         self._assigned[place] = entry
