@@ -105,7 +105,8 @@ class _Events:
                 )
             self._problem = ""
         except Unreachable as error:
-            if error.problem != self._problem:
+            # `helm uninstall` deletes the service account before the job has ended.
+            if error.problem != self._problem and not isinstance(entry, job.FinishEntry):
                 self._notify(f"Cannot create Kubernetes Events: {error}. Training continues.")
             self._problem = error.problem
 

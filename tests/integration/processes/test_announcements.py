@@ -6,6 +6,7 @@ import pytest
 
 from everstep.elastic.launch.announcements import WAITING_EVENTS, announced
 from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.health.node_signals import Unreachable
 from everstep.health.pod_signals import Owner, Pod, PodMetadata
@@ -45,10 +46,19 @@ def test_leader_waits_for_neither_output_nor_api_server(monkeypatch):
     assert events[-1] == "node999"
 
 
-def test_denied_events_are_reported_once(monkeypatch):
-    def deny(*_, **__):
-        raise Unreachable("denied")
+def deny(*_, **__):
+    raise Unreachable("denied")
 
+
+def test_an_uninstalled_job_does_not_complain_about_its_last_event(monkeypatch):
+    monkeypatch.setattr(kubernetes, "create_event", deny)
+    lines = []
+    with announced(lambda entry: entry.outcome, lines.append, "leader", PODS) as listen:
+        listen(FinishEntry(outcome="saved", reason="SIGTERM"))
+    assert lines == ["saved"]
+
+
+def test_denied_events_are_reported_once(monkeypatch):
     monkeypatch.setattr(kubernetes, "create_event", deny)
     lines = []
     with announced(describe, lines.append, "leader", PODS) as listen:
