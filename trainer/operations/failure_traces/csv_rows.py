@@ -31,6 +31,7 @@ def from_csv(lines: list[str]) -> list[Record]:
     header_line, separator, header = _find_header(lines)
     columns = _columns(header)
     failures: list[tuple[int, str, str, str, str]] = []
+    table: list[list[str]] = []
     for line, cells in _rows(lines, header_line, separator):
         row = {name: cells[at] for name, at in columns.items() if at < len(cells)}
         node, start, end, scope = (row.get(name, "") for name in _COLUMNS)
@@ -50,7 +51,14 @@ def from_csv(lines: list[str]) -> list[Record]:
         if scope and keyword(scope) not in _SCOPES:
             raise LineError(line, f"The scope {scope!r} is not one of {', '.join(Scope)}.")
         failures.append((line, node_name(node), start, end, keyword(scope)))
+        table.append(cells)
 
+    if "scope" not in columns and (name := _column_of_scopes(header, table)) is not None:
+        raise LineError(
+            header_line,
+            f"The column {name!r} seems to say what failed. Rename it to scope, or remove it if "
+            "each failure took out its whole node.",
+        )
     if len(failures) > 1 and not any(node or scope == "job" for _, node, _, _, scope in failures):
         raise LineError(failures[0][0], "The column node is empty. Name the node of each failure.")
     days = to_days(
@@ -101,6 +109,15 @@ def _columns(header: list[str]) -> dict[str, int]:
         for name in reversed(names)
         if name in positions
     }
+
+
+def _column_of_scopes(header: list[str], table: list[list[str]]) -> str | None:
+    """Return the name of an unknown column that holds only scopes, and not only the default."""
+    for at, name in enumerate(header):
+        values = {keyword(cells[at]) for cells in table if at < len(cells)} - {"", "node"}
+        if values and values <= _SCOPES.keys() and at not in _columns(header).values():
+            return name
+    return None
 
 
 def _rows(lines: list[str], first: int, separator: str) -> Iterator[tuple[int, list[str]]]:

@@ -68,6 +68,7 @@ def test_both_formats_give_the_same_outages_with_overlaps_and_open_ends():
         (events(("a", 1, "start", "GPU"))[:-1], "line 10: This is not JSON"),
         (HEADER + ",1,2\n,3,4", "line 2: The column node is empty"),
         (HEADER + "#REF!,#REF!,#REF!", "line 2: The time '#REF!'"),
+        ("node,start_day,end_day,Kind\na,1,2,GPU\nb,2,3,node", "line 1: The column 'Kind'"),
         ("[]", "has no failures"),
         ('{"events": []}', "line 1: .*A JSON trace must be an array"),
         ('[\n{"node_id": "a"}]', "line 2: An event needs node_id, event_time"),
