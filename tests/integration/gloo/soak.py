@@ -104,7 +104,10 @@ def usage() -> Usage:
     descriptors, threads = descriptors_and_threads(os.getpid())
     gc.collect()
     heap = _mallinfo()
-    objects = dict(Counter(type(each).__name__ for each in gc.get_objects()))
+    # A Counter would ask whether its argument is a Mapping, which fills a cache in each subclass.
+    objects: dict[str, int] = {}
+    for name in (type(each).__name__ for each in gc.get_objects()):
+        objects[name] = objects.get(name, 0) + 1
     resident = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     on_gpu = torch.cuda.memory_allocated() if torch.cuda.is_initialized() else 0
     return Usage(descriptors, threads, objects, heap.allocated + heap.mapped, resident, on_gpu)
