@@ -30,6 +30,9 @@ from everstep.elastic.store.etcd_access import EtcdAccess
 from everstep.elastic.store.etcd_api import AUTHENTICATE, WATCH, Fields, Method
 from everstep.elastic.store.port import LeaseLost, StoreForbidden, StoreRefused
 
+STARTING_SECONDS = 5.0
+"""How long a new client waits for its first response without a warning. A job's own etcd starts at
+the same time as its clients."""
 ATTEMPT_SECONDS = 5.0
 """The timeout of one attempt to call etcd. The next attempt may reach another member."""
 FIRST_PAUSE_SECONDS = 0.05
@@ -62,13 +65,14 @@ class Outage:
         self._name = name
         self._lock = threading.Lock()
         self._since: float | None = None
+        self._quiet_until = time.monotonic() + STARTING_SECONDS
         self.reason = "the first attempt is still pending"
 
     def failed(self, reason: str) -> None:
         """Record that a call to etcd got no response."""
         with self._lock:
             self.reason = reason
-            if self._since is not None:
+            if self._since is not None or time.monotonic() < self._quiet_until:
                 return
             self._since = time.monotonic()
         logger.warning("%s is not responding (%s). Retrying until it does.", self._name, reason)
@@ -76,6 +80,7 @@ class Outage:
     def answered(self) -> None:
         """Record that a call to etcd got a response."""
         with self._lock:
+            self._quiet_until = 0.0
             if self._since is None:
                 return
             seconds = time.monotonic() - self._since
