@@ -87,7 +87,11 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
         os.fdopen(os.dup(STDOUT), "wb") as stdout,
     ):
         if allocation.node:
-            log = open_log(run_dir / "logs" / f"agent{allocation.node}.log")
+            own = run_dir / "logs" / f"agent{allocation.node}.log"
+            # srun merges the output of all nodes, so none of them looks silent.
+            if not allocation.is_slurm:
+                _say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
+            log = open_log(own)
             os.dup2(log, STDOUT)
             os.dup2(log, STDERR)
         try:

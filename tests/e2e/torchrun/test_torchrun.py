@@ -101,6 +101,7 @@ def test_a_script_runs_on_the_hosts_that_node_rank_and_master_addr_name(tmp_path
         ]
         said = "".join(host.process.communicate(timeout=SECONDS)[0] for host in hosts)
         assert [host.process.returncode for host in hosts] == [0, 0], said
+    assert f"Node 1 logs to {tmp_path}/run/logs/agent1.log" in said
     assert [node_info["node"] for node_info in Job(tmp_path).membership(1)["cards"]] == [0, 1]
     assert [each["workers"] for each in Job(tmp_path).entries("start")] == [4]
 
