@@ -111,6 +111,8 @@ def open_run(run_dir: Path) -> RunReader:
         contents = f" The directory contains {', '.join(names[:10])}." if names else ""
         if runs := [str(run_dir / name) for name in names if (run_dir / name / JOURNAL).exists()]:
             contents = f" Did you mean {' or '.join(runs[:10])}?"
+        elif not names or "logs" in names:
+            contents += " If the job has just been launched, try again once it starts its workers."
         raise ValueError(
             f"{run_dir} is not a run directory: {JOURNAL} is missing or empty.{contents}"
         )
@@ -235,7 +237,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "checkpoint", f"step {status.checkpoint}{name}, saved {ago} ago"
     if status.failed_saves:
         yield "failed saves", f"{status.failed_saves} in a row: {status.save_error}"
-    if ranked := list(status.slowest_devices.items())[:3]:
+    if ranked := [each for each in status.slowest_devices.items() if each[1] > 1.0][:3]:
         ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
         yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
     for straggler in few(status.stragglers):

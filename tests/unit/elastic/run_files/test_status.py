@@ -174,12 +174,28 @@ def test_a_directory_without_a_run_is_refused(tmp_path: Path) -> None:
     assert "journal.jsonl is missing or empty. The directory contains notes.txt" in found.output
 
 
+@pytest.mark.parametrize("folder", ["", "run/logs"])
+def test_status_before_the_first_journal_entry_says_to_wait(tmp_path: Path, folder: str) -> None:
+    (tmp_path / folder).mkdir(parents=True, exist_ok=True)
+    found = CliRunner().invoke(app, ["status", str(tmp_path / "run")])
+    assert found.exit_code == 2
+    assert "try again once it starts its workers" in found.output
+
+
 def test_the_parent_of_a_run_directory_gets_a_suggestion(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     write(tmp_path / "run", LOST, steps(104.0))
     found = CliRunner().invoke(app, ["status", str(tmp_path)])
     assert found.exit_code == 2
     assert f"Did you mean {tmp_path / 'run'}?" in found.output
+
+
+def test_gpus_that_keep_up_are_not_listed_as_slowest(tmp_path: Path) -> None:
+    ratios = {"node0/0": 1.04, "node0/1": 0.88}
+    speeds = {"event": "device_speeds", "at": 105.0, "step": 0, "slowest": ratios}
+    write(tmp_path, [*BEGUN, speeds], steps(104.0))
+    output = CliRunner().invoke(app, ["status", str(tmp_path)]).output
+    assert "node0/0 1.04 x" in output and "0.88 x" not in output
 
 
 def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:
