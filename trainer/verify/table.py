@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Final
 
 from rich.console import Group
@@ -32,7 +33,7 @@ def render(report: Report) -> Group:
             if stock.step_seconds and row is not stock:
                 step += f"\n{row.step_seconds / stock.step_seconds:.2f}x"
         if row.peak_memory_bytes:
-            memory = f"{row.peak_memory_bytes / 2**20:,.0f} MiB"
+            memory = f"{ceil(row.peak_memory_bytes / 2**20):,} MiB"
             if stock.peak_memory_bytes and row is not stock:
                 memory += f"\n{row.peak_memory_bytes / stock.peak_memory_bytes:.2f}x"
         table.add_row(TITLES[row.trial], _finding(row), step, memory, _recovery(row))
