@@ -26,6 +26,12 @@ from everstep.trainer.cli.options import (
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
+RunningJob = Annotated[
+    Path,
+    typer.Argument(
+        help="The run directory of a multi-node job, or a job file that sets store.endpoints."
+    ),
+]
 Linger = Annotated[
     bool,
     typer.Option(
@@ -191,7 +197,7 @@ def agent(
 
 
 def stop(
-    config: ConfigFile,
+    run: RunningJob,
     overrides: Overrides = None,
     wait: Annotated[
         bool,
@@ -204,8 +210,8 @@ def stop(
 ) -> None:
     """Stop a job that uses etcd, and free its name so that it can be started again.
 
-    The job must set store.endpoints. Also use this command before you restart a multi-node job that
-    has ended, or whose processes were killed.
+    If you start the controllers and agents yourself, also use this command before you restart a job
+    that has ended, or whose processes were killed.
 
     The exit code is 0 if the job has ended or, with `--no-wait`, was asked to end. It is 2 if there
     is no such job, and 6 if the job's processes did not answer.
@@ -213,7 +219,7 @@ def stop(
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.trainer.launch.roles import stop_job
 
-    loaded = load_running_job(config, overrides or [])
+    loaded = load_running_job(run, overrides or [])
     try:
         stop_job(loaded, typer.echo, wait=wait, save=save)
     except Unanswered as error:
@@ -224,7 +230,7 @@ def stop(
 
 
 def drain(
-    config: ConfigFile,
+    run: RunningJob,
     node: Annotated[
         int, typer.Argument(help="The number of the node, counted from 0.", show_default=False)
     ],
@@ -236,15 +242,15 @@ def drain(
 ) -> None:
     """Move a node's work to the other nodes, until you undo it.
 
-    The job must set store.endpoints. It finishes the current step, and repeats no work. The node's
-    workers stay ready. If the job cannot continue without the node, it keeps using the node and
-    records the reason in its journal.
+    The job finishes the current step, and repeats no work. The node's workers stay ready. If the
+    job cannot continue without the node, it keeps using the node and records the reason in its
+    journal.
 
     The exit code is 0 if the request was sent, and 2 if it was refused.
     """
     from everstep.trainer.launch.roles import drain_node
 
-    loaded = load_running_job(config, overrides or [])
+    loaded = load_running_job(run, overrides or [])
     with refusing(ValueError, RuntimeError, OSError):
         drain_node(loaded, node, "" if undo else reason)
     asked = f"return node{node} to service" if undo else f"drain node{node}"

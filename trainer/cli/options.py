@@ -74,12 +74,15 @@ def load_job(
 
 
 def load_running_job(config: Path, overrides: list[str]) -> RunConfig:
-    """Return the settings for a command to a job in etcd, without its script, or exit."""
+    """Return the settings for a command to a job in etcd, without its script, or exit.
+
+    `config` is its job file or its run directory.
+    """
     from everstep.trainer.config.short_job import ShortJob, load_as_written
     from everstep.trainer.launch.shared_job import for_command
 
     with refusing(ValueError, RuntimeError, OSError):
-        written = load_as_written(config, overrides)
+        written = load_as_written(config / "config.yaml" if config.is_dir() else config, overrides)
         return for_command(written) if isinstance(written, ShortJob) else written
 
 
