@@ -16,12 +16,7 @@ Values = dict[str, float | None]
 PANELS = {panel.title: panel for board in BOARDS for row in board.rows.values() for panel in row}
 LAG_SECONDS = 3.0
 """The controller reads the run's files once a second, and Prometheus scrapes it as often."""
-TOLERANCES = {
-    "Goodput, last hour": 0.02,
-    "Checkpoint age": LAG_SECONDS,
-    "Snapshot age": LAG_SECONDS,
-    "Time since the last committed step": LAG_SECONDS,
-}
+AGES = "Checkpoint age", "Snapshot age", "Time since the last committed step"
 
 
 def check_panels(
@@ -38,10 +33,12 @@ def check_panels(
         now = _now()
         shown = {title: _shown(prometheus, title, now) for title in seen[0]}
         seen.append(_expected(status()))
+        # What the command has read keeps aging until it exits.
+        tolerances = dict.fromkeys(AGES, LAG_SECONDS + _now() - now) | {"Goodput, last hour": 0.02}
         wrong = {
             title: {"panel": value, "status": seen[-1].get(title)}
             for title, value in shown.items()
-            if not _agrees(value, [each.get(title) for each in seen], TOLERANCES.get(title, 0.0))
+            if not _agrees(value, [each.get(title) for each in seen], tolerances.get(title, 0.0))
         }
         if not wrong:
             break
