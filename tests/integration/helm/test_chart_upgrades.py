@@ -18,7 +18,10 @@ def test_released_values_keep_their_objects_agents_and_settings(workload, tmp_pa
         pytest.skip("this checkout lacks the commit 1b928f8")
     agent = {"workload": workload, "hostNetwork": True}
     values = json.dumps(merged(example("values-local-cpu"), {"agent": agent}))
-    texts = [run("helm", "template", "run1", it, "-f-", input=values) for it in (packed, CHART)]
+    # The version is in the labels of all objects and pods, and in the default image.
+    run("helm", "package", CHART, "--version=0.4.0", "--app-version=0.4.0", "-d", tmp_path)
+    charts = packed, tmp_path / "everstep-0.4.0.tgz"
+    texts = [run("helm", "template", "run1", it, "-f-", input=values) for it in charts]
     old, new = (
         {(it["kind"], it["metadata"]["name"]): it for it in yaml.safe_load_all(text) if it}
         for text in texts
