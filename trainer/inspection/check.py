@@ -45,9 +45,9 @@ from everstep.trainer.own_loop.step.optim import AdamSettings, Optimizer
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 STEPS, SAMPLES, LENGTH = 3, 3, 11
-TOLERANCE: Final = 1e-5
-"""The largest relative error allowed. Some layers always compute in float32, and wrong sharding
-causes far larger errors."""
+TOLERANCE: Final = 1e-4
+"""The largest relative error allowed. Some layers always compute in float32, which puts the
+gradients of a correct gated delta net 1.4e-5 apart. Wrong sharding causes far larger errors."""
 WAIT_SECONDS: Final = 120.0
 
 
