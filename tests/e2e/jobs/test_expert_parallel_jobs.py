@@ -60,8 +60,9 @@ def test_a_kill_in_each_phase_of_a_ep_group_changes_nothing(tmp_path, calm, para
 
 
 def test_a_healthy_ep_group_keeps_its_gradients_and_its_groups(tmp_path, calm):
-    slow = fault(3, "forward", 0, kind="slow", args={"seconds": 2.0})
-    faults = [fault(3, "dispatch", 3), slow]
+    # Both must hear of the failure before gradient sync, and with NCCL neither waits for the other.
+    slow = [fault(3, "forward", replica, kind="slow", args={"seconds": 2.0}) for replica in (0, 1)]
+    faults = [fault(3, "dispatch", 3), *slow]
     run = run_job(tmp_path, faults, [*JOB, *shape(replicas=4, expert=2), "train.steps=6"])
     assert run.exit_code == 0 and run.summary["replicas_bitwise_equal"], run.output
     _, plan = plans(run)

@@ -449,7 +449,7 @@ FAULTS: dict[str, tuple[Story, Callable[[], Any], str]] = {
     "synchronous collectives return None": (
         collectives_need_no_store,
         lambda: patch.object(StableGroup, "_observed", observed_none),
-        "'NoneType' object has no attribute 'wait'",
+        "group of this operation was closed",
     ),
     "a batch begins without a device": (
         messages_are_one_batch,

@@ -45,6 +45,7 @@ class PacedWorld(GuestWorld):
         self.injector._first_loss = LOSS
         if self.is_calm:
             self.injector._faults, self.injector._mishaps = [], []
+            self.script.is_wrong_under = lambda _plan: False
 
     def draw_shape(self):
         shape = super().draw_shape()
