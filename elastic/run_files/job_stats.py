@@ -281,7 +281,8 @@ class JobStats:
                 ready = self.ready.get(node, ())
                 self.ready[node] = tuple(member for member in ready if member != entry.member)
                 if entry.device is not None:
-                    self.lost[entry.member.partition("#")[0]] = entry
+                    self.lost[gpu := entry.member.partition("#")[0]] = entry
+                    self.slowest.pop(gpu, None)
             case CheckpointEntry():
                 self.saved[entry.tier] = entry
                 self.failed_saves.pop(entry.tier, None)

@@ -190,6 +190,12 @@ def test_the_parent_of_a_run_directory_gets_a_suggestion(tmp_path: Path) -> None
     assert f"Did you mean {tmp_path / 'run'}?" in found.output
 
 
+def test_a_lost_gpu_is_no_longer_listed_as_slowest() -> None:
+    ratios = {"node1/2": 1.08, "node0/0": 1.04}
+    speeds = {"event": "device_speeds", "at": 105.0, "step": 0, "slowest": ratios}
+    assert status_of([*LOST, speeds], steps(104.0), 108.0).slowest_devices == {"node0/0": 1.04}
+
+
 def test_gpus_that_keep_up_are_not_listed_as_slowest(tmp_path: Path) -> None:
     ratios = {"node0/0": 1.04, "node0/1": 0.88}
     speeds = {"event": "device_speeds", "at": 105.0, "step": 0, "slowest": ratios}
