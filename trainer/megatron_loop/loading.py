@@ -19,7 +19,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
 from everstep.trainer.megatron_loop.assignment import Assignment
 from everstep.trainer.megatron_loop.load_errors import diagnosed
-from everstep.trainer.script.torchrun_flags import how_to_reproduce
+from everstep.trainer.script.torchrun_flags import how_to_skip
 
 T = TypeVar("T")
 
@@ -68,7 +68,7 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     if assignment.rank:
         return
     if plan.left_out:
-        print(f"everstep: {how_to_reproduce(config, plan.left_out)}", flush=True)
+        print(f"everstep: {how_to_skip(config, plan.left_out)}", flush=True)
     if not config.checkpoint.is_on:
         return
     abandoned = Range(iteration, snapshots.abandoned) if snapshots.abandoned > iteration else None

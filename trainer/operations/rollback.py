@@ -32,7 +32,7 @@ from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.saved_states import SavedStates
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
-from everstep.trainer.script.torchrun_flags import how_to_reproduce
+from everstep.trainer.script.torchrun_flags import how_to_skip
 from everstep.trainer.views.status import StatusReader
 
 
@@ -190,7 +190,7 @@ class Rollback:
         if skips := merged((*History(self._run_dir, self._save).skips, *by_setting)):
             ranges = (f"{it.start + 1}-{it.stop}" if len(it) > 1 else str(it.stop) for it in skips)
             typer.echo(f"Skipped iterations: {', '.join(ranges)}.")
-            typer.echo(how_to_reproduce(self._config, skips))
+            typer.echo(how_to_skip(self._config, skips))
 
 
 def _returns_to(iteration: int, request: RollbackRequested) -> str:

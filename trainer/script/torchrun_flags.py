@@ -23,6 +23,6 @@ def skip_flags(config: RunConfig, left_out: Iterable[Range]) -> list[str]:
     return [f"{name}=[{','.join(numbers)}]"] if megatron.bridge else [name, *numbers]
 
 
-def how_to_reproduce(config: RunConfig, left_out: Iterable[Range]) -> str:
+def how_to_skip(config: RunConfig, left_out: Iterable[Range]) -> str:
     """Return a line for the user that ends with `skip_flags`."""
-    return f"To reproduce this run under torchrun, add: {shlex.join(skip_flags(config, left_out))}"
+    return f"To skip the same data under torchrun, add: {shlex.join(skip_flags(config, left_out))}"
