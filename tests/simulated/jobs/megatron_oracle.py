@@ -187,10 +187,14 @@ class MegatronOracle(Oracle):
             and (step, generation) not in refused
             and not self._disk.has_failed
         ]
-        if self._snapshot is not None and not self._is_lost(self._snapshot):
-            steps.append(min(self._snapshot.step, self._reported_step))
-        sound = (s for s in steps if self._sound_before is None or s < self._sound_before)
-        return max(sound, default=-1)
+        # A corrupt snapshot is useless, even if the last reported step came before the corruption.
+        snapshot = self._snapshot
+        if snapshot is not None and self._is_sound(snapshot.step) and not self._is_lost(snapshot):
+            steps.append(min(snapshot.step, self._reported_step))
+        return max(filter(self._is_sound, steps), default=-1)
+
+    def _is_sound(self, step: int) -> bool:
+        return self._sound_before is None or step < self._sound_before
 
     def _entries(self, event: str) -> list[tuple[Any, ...]]:
         return [entry[1:] for entry in self.journaled if entry[0] == event]
