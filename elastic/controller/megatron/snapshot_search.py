@@ -49,6 +49,7 @@ class SnapshotSearch:
     def record_found(self, found: SnapshotsFound) -> None:
         """Record what the leader has found on disk."""
         self._on_disk, self._is_looking = found, False
+        self._states.writes.forget_deleted(found)
         if self._states.rollback:
             self._saves.forget_deleted(found.checkpoints)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
-from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.events import Effect, Send, SnapshotsFound
 from everstep.elastic.planning.megatron.planner import State
 from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotNotWrittenEntry,
@@ -33,6 +33,7 @@ class SnapshotWrites:
 
     def __init__(self, save: str, timeout_seconds: float) -> None:
         self.written: set[SnapshotId] = set()
+        self._deleted: set[SnapshotId] = set()
         self.problem = ""
         self._save, self._timeout_seconds = save, timeout_seconds
         self._order: WriteSnapshot | None = None
@@ -51,8 +52,14 @@ class SnapshotWrites:
     def states(self) -> list[State]:
         """Return the snapshots on disk as training states that ranks can load."""
         return [
-            State(saved.step, saved, folder=saved.folder_in(self._save)) for saved in self.written
+            State(saved.step, saved, folder=saved.folder_in(self._save))
+            for saved in self.written - self._deleted
         ]
+
+    def forget_deleted(self, found: SnapshotsFound) -> None:
+        """Forget the snapshots that rank 0 deleted when it had completed a later checkpoint."""
+        newest, left = max(found.checkpoints, default=-1), {it.snapshot for it in found.shards}
+        self._deleted = {it for it in self.written - left if it.step <= newest}
 
     def will_retry(self, state: State, now: float) -> bool:
         """Return whether a snapshot that could not be written is still worth waiting for."""
@@ -113,4 +120,5 @@ class SnapshotWrites:
                 )
             ]
         self.written.add(order.snapshot)
+        self._deleted.discard(order.snapshot)
         return [SnapshotWrittenEntry(generation=generation, step=step, folder=folder)]

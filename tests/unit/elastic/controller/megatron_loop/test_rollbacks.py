@@ -103,6 +103,14 @@ def test_a_rollback_does_not_aim_at_a_checkpoint_that_megatron_has_deleted(start
     assert loaded(stage) == (15, Range(15, 22))
 
 
+def test_a_rollback_does_not_aim_at_a_snapshot_that_a_checkpoint_has_replaced(start):
+    resumed = shape_of(first_step=5, snapshot_on_disk=SnapshotId(1, 4))
+    stage = start((14,), (), POLICY(rollback_steps=100), shape=resumed)
+    stage.saved_steps = (14,)
+    spike(stage)
+    assert loaded(stage) == (15, Range(15, 22))
+
+
 def test_failures_during_a_rollback_neither_load_abandoned_steps_nor_change_the_skips(start):
     stage = start((9,), (12,))
     stage.results[SnapshotId(1, 20)] = (StepResult(13, 1.0, 1.0, 1),)
