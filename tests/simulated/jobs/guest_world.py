@@ -126,6 +126,8 @@ class GuestInjector(MegatronInjector):
         self._clock.log("the guest on %s %s", worker.member, mishap)
         self.last_fault_at = max(self.last_fault_at, self._clock.now + seconds)
         hosts_whole = any(member.device.node == node for _, member in rank.plan.whole_placement)
+        # The node may have had a full replica before, and still hold the last copy of its shards.
+        is_needed = hosts_whole or (node,) in rank.plan.snapshots.holders
         match mishap:
             case "stops":
                 self._hang(worker, seconds)
@@ -133,7 +135,7 @@ class GuestInjector(MegatronInjector):
                 rank.get_stuck()
             case "raises" | "runs out of memory":
                 self._stop_rank(rank, mishap)
-            case "loses its node" if not hosts_whole:
+            case "loses its node" if not is_needed:
                 world.disturb(seconds)
                 self._lose_node(node, seconds)
             case _:

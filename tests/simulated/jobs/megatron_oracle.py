@@ -57,7 +57,7 @@ class MegatronOracle(Oracle):
         self._snapshot: SnapshotId | None = None
         """The newest committed one, unless a plan has loaded something else since."""
         self._loaded_from: dict[SnapshotId, list[list[SimMemory]]] = {}
-        self._reported_step = -1
+        self._reported_step = self._oldest_kept = -1
         self._stopped_plan = 0
         self._sound_before: int | None = None
         self._given_up: set[str] = set()
@@ -187,9 +187,9 @@ class MegatronOracle(Oracle):
             and (step, generation) not in refused
             and not self._disk.has_failed
         ]
-        # A corrupt snapshot is useless, even if the last reported step came before the corruption.
-        snapshot = self._snapshot
-        if snapshot is not None and self._is_sound(snapshot.step) and not self._is_lost(snapshot):
+        # A plan may have kept only later snapshots, and all of those may prove corrupt.
+        snapshot = self._snapshot if self._is_sound(self._oldest_kept) else None
+        if snapshot is not None and not self._is_lost(snapshot):
             steps.append(min(snapshot.step, self._reported_step))
         return max(filter(self._is_sound, steps), default=-1)
 
@@ -222,6 +222,8 @@ class MegatronOracle(Oracle):
             self._snapshot = None
         self._reported_step = min(self._reported_step, plan.resume_step - 1)
         self._sound_before = None
+        kept = plan.snapshots.fallback or plan.snapshots.restore
+        self._oldest_kept = kept.step if kept else -1
 
     def counts(self, leader: Process, committed: Mapping[Member, int]) -> None:
         """A controller may count a step that came with a snapshot before it is reported."""

@@ -147,7 +147,9 @@ class Oracle(LeaderOracle, WorkerOracle):
         plans = [entry["at"] for entry in lines["journal.jsonl"] if entry["event"] == "plan"]
         starts = [entry["at"] for entry in lines["journal.jsonl"] if entry["event"] == "start"]
         if plans:
-            length = lines["journal.jsonl"][-1]["at"] - min(plans[:1] + starts)
+            # A leader that stalled in a write may append its line after those of its successor.
+            ends = (entry["at"] for entry in lines["journal.jsonl"] if entry["event"] == "finish")
+            length = max(ends) - min(plans[:1] + starts)
             spent = sum(summary["ledger"].values())
             check(
                 abs(spent - length) < 0.01 or self._disk.has_failed,

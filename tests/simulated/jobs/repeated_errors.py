@@ -1,7 +1,8 @@
 """Errors of the user's script that come back in every attempt, and what a job must do about them.
 
 No plan fails more than twice for the same reason in new processes. The job takes another layout,
-waits, or saves and halts with the first real error. It quarantines no GPU for such an error.
+waits, or saves and halts with the first real error. It quarantines no GPU for such an error. Only
+if the other layout ends for an unrelated reason may it return to the first, once, as a last resort.
 """
 
 from __future__ import annotations
@@ -66,7 +67,17 @@ class CrashingScript(Script):
         failed.add(plan.generation)
         failed -= self._hit
         what = "a plan fails a third time for the same reason: generations %s, on %s"
-        self._world.clock.check(len(failed) <= 2, what, sorted(failed), gpus)
+        most = 2 + (len(failed) > 2 and self._lost_other_layout(sorted(failed)[1], plan))
+        self._world.clock.check(len(failed) <= most, what, sorted(failed), gpus)
+
+    def _lost_other_layout(self, since: int, plan: Plan) -> bool:
+        """Whether a plan after generation `since` avoided a GPU of `plan`, and did not crash."""
+        return self.trouble == "crash" and any(
+            since < other.generation < plan.generation
+            and other not in self._crashed.values()
+            and {it.device for _, it in plan.placement} - {it.device for _, it in other.placement}
+            for other in self._world.oracle.plans.values()
+        )
 
     def harmed(self, devices: Collection[DeviceId]) -> None:
         """The workers of these GPUs are lost, and not because of the script."""
