@@ -204,7 +204,8 @@ class MegatronOracle(Oracle):
     def _check_plan(self, plan: Plan) -> None:
         shape, check, rules = self._shape, self._clock.check, self._shape.megatron
         whole, missing = plan.full_tp_replicas, shape.global_batch_size - sum(plan.batch_split)
-        allowed = shape.batch_tolerance * shape.global_batch_size * (len(whole) < shape.replicas)
+        is_short = len(whole) < (plan.full_replicas or shape.replicas)
+        allowed = shape.batch_tolerance * shape.global_batch_size * is_short
         check(0 <= missing <= allowed, "the batch is %s", plan.batch_split)
         groups = {replica // rules.replicas_together for replica in whole}
         check(
