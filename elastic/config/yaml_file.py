@@ -139,6 +139,11 @@ def shown(value: object) -> str:
             return str(value)
 
 
+def shown_key(key: object) -> str:
+    """Format a mapping's key for an error message, with quotes only if it is not printable."""
+    return key if isinstance(key, str) and key.isprintable() else shown(key)
+
+
 def closest(name: str, known: Iterable[str]) -> str | None:
     """Return the known name that is most similar to a misspelled one, or None if none is close."""
     return next(iter(difflib.get_close_matches(name, list(known), n=1)), None)

@@ -18,7 +18,7 @@ from pydantic import (
 )
 
 from everstep.elastic.checkpoint.manifest import StateKind
-from everstep.elastic.config.yaml_file import closest, shown
+from everstep.elastic.config.yaml_file import closest, shown, shown_key
 from everstep.elastic.faults.schema import (
     COMPONENT_KINDS,
     DAMAGES,
@@ -336,7 +336,9 @@ def _arguments(value: object, fault: Fault) -> tuple[tuple[str, int | float | st
         if name not in allowed:
             scope = f" for the {target}" if isinstance(target, ComponentTarget) else ""
             remedy = f"It accepts {', '.join(allowed)}." if allowed else "Omit args."
-            raise FaultsError(f"args.{name}: The kind {kind} has no such argument{scope}. {remedy}")
+            raise FaultsError(
+                f"args.{shown_key(name)}: The kind {kind} has no such argument{scope}. {remedy}"
+            )
     return tuple(
         (
             name,

@@ -35,6 +35,7 @@ from everstep.elastic.config.yaml_file import (
     parse_yaml,
     read_yaml,
     shown,
+    shown_key,
 )
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.aliases import ALIASES, name_in
@@ -298,7 +299,7 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
     place, value = detail["loc"], detail["input"]
     if len(place) > 1 and "anyOf" in (schema_at(place[:-1]) or ()):
         place = place[:-1]  # For a union, pydantic appends the type that it tried.
-    name = ".".join(_written(part) for part in place)
+    name = ".".join(shown_key(part) for part in place)
     match detail["type"]:
         case "value_error" if len(place) <= 1:
             # The checks of a section, or of the whole configuration, name the settings themselves.
@@ -319,10 +320,6 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
             assert schema is not None, f"a setting that exists has a schema: {name}"
             given = "" if is_secret(schema) else f", but it is {shown(value)}"
             yield f"{name}: The value must be {allowed(schema)}{given}."
-
-
-def _written(key: str | int) -> str:
-    return key if isinstance(key, str) and key.isprintable() else shown(key)
 
 
 def _instead(place: tuple[str | int, ...]) -> str:

@@ -102,6 +102,7 @@ def test_any_text_after_set_loads_or_is_refused_by_name(name: str, text: str) ->
 
 @PROPERTY
 @given(st.sampled_from(["at_step", "phase", "target", "kind", "heal_at_step", "args", "x"]), values)
+@example("args", {"\ud800": None})
 def test_any_value_in_a_faults_file_is_read_or_refused_with_its_entry(
     name: str, value: object
 ) -> None:
