@@ -72,7 +72,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The additional fields of a plan for Megatron's loop."""
 
     servers: dict[int, str]
-    """The host:port of the snapshot server of each node that has ranks or is in `holders`."""
+    """The host:port of the snapshot server of each node with ranks, `restore` or `fallback`."""
     buddies: dict[int, int]
     """The node that gets the second copy of each node's snapshots. Empty with a single node."""
     restore: SnapshotId | None = None

@@ -427,7 +427,7 @@ class MegatronJob(Job):
         """Return the nodes that the job needs, which therefore may not leave it.
 
         The job needs every node that runs ranks. Until these have committed a step, it also needs
-        the nodes that have the in-memory snapshot from which they resume.
+        the nodes that have the in-memory snapshot from which they resume, or its fallback.
         """
         plan, nodes = self.plan, super().nodes_in_use()
         if plan is None or plan.snapshots is None:

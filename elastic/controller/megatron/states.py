@@ -201,7 +201,7 @@ class MegatronStates:
         restart = self.restart_from(state) if self._is_memory_short else None
         if restart and restart.fallback and not restart.saves_first:
             # Keeping both would leave no room for a new one. The fallback has all committed steps.
-            state = next(it for it in self.loadable() if it.snapshot == restart.fallback)
+            state = restart.fallback
         return self._checks.choose(
             plan, state, self.loadable(), self.committed, has_warm_spare=has_warm_spare
         )

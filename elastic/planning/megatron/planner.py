@@ -115,7 +115,7 @@ def newest_state(states: Iterable[State]) -> State | None:
     )
 
 
-def fallback_for(state: State, states: Iterable[State], committed: int) -> SnapshotId | None:
+def fallback_for(state: State, states: Iterable[State], committed: int) -> State | None:
     """Choose an older in-memory snapshot to keep as a fallback while the ranks restart, or None.
 
     The snapshot that the ranks load may not have been copied to the backup (buddy) nodes yet.
@@ -133,7 +133,7 @@ def fallback_for(state: State, states: Iterable[State], committed: int) -> Snaps
         share = _copied_fraction(candidate)
         return share == 1.0, -candidate.snapshot.generation, share, candidate.step
 
-    return max(older, key=safety).snapshot if older else None
+    return max(older, key=safety, default=None)
 
 
 def _copied_fraction(state: State) -> float:
@@ -180,7 +180,7 @@ class Restart:
     """Whether a failure interrupted a step."""
     saves_first: bool = False
     """Whether the job is ending, so that the ranks only save a checkpoint."""
-    fallback: SnapshotId | None = None
+    fallback: State | None = None
     """The older snapshot that the agents keep as a fallback (`fallback_for`)."""
 
 
@@ -339,17 +339,18 @@ def _snapshot_plan(
     choice: MegatronChoice,
     refused: str,
 ) -> SnapshotPlan:
-    state, agents = restart.state, restart.agents
+    state, fallback, agents = restart.state, restart.fallback, restart.agents
+    needed = set(nodes).union(*state.holders, *(fallback.holders if fallback else ()))
     staying = () if rules_of(shape).why_new_processes else sorted(nodes)
     return SnapshotPlan(
-        servers={node: agents[node].snapshots for node in sorted(set(nodes).union(*state.holders))},
+        servers={node: agents[node].snapshots for node in sorted(needed)},
         buddies=buddy_ring({node: agents[node].rack for node in nodes}, rules_of(shape).fabrics),
         restore=state.snapshot,
         holders=state.holders,
         folder=state.folder,
         saves_first=restart.saves_first,
         adjacent_replicas=rules_of(shape).adjacent_replicas,
-        fallback=restart.fallback,
+        fallback=fallback.snapshot if fallback else None,
         guests=choice.guests,
         why_no_guests=refused,
         microbatch_group=choice.step.group if choice.step else 0,

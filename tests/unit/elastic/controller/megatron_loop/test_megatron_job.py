@@ -271,6 +271,22 @@ def test_a_node_that_drains_stays_until_a_newer_snapshot_is_committed(start):
     assert stage.sent(Leave) == [Leave(2, 1)]
 
 
+def test_a_node_that_drains_stays_while_it_holds_the_fallback_snapshot(start):
+    stage = start()
+    stage.commit(4)
+    stage.record(2, draining=True)
+    stage.answer()
+    stage.snapshot(5, copied=False)
+    stage.replace(stage.kill(stage.ranks[0].device, starting=True))
+    stage.answer()
+    snapshots = stage.plan.snapshots
+    assert (snapshots.restore, snapshots.fallback) == (SnapshotId(2, 5), SnapshotId(1, 4))
+    stage.run()
+    assert not stage.sent(Leave)
+    stage.commit(6)
+    assert stage.sent(Leave) == [Leave(2, 1)]
+
+
 def test_a_job_that_cannot_shrink_writes_its_snapshot_waits_and_resumes_from_memory(start):
     stage = start(RIGID)
     stage.commit(4)

@@ -120,6 +120,6 @@ def test_the_committed_snapshot_is_kept_beside_a_newer_one_that_lacks_copies():
     memory[0].append(HeldSnapshot(torn, 2, (0,)))
     committed, newest = states = states_in_memory(memory)
     assert (newest.snapshot, newest.holders) == (newer, ((0, 1), (1,)))
-    assert fallback_for(newest, states, committed=4) == older
+    assert fallback_for(newest, states, committed=4).snapshot == older
     assert fallback_for(newest, states, committed=5) is None
     assert fallback_for(committed, states, committed=4) is None
