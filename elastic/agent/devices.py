@@ -125,7 +125,7 @@ class NodeDevices:
         self._faults = {fault.id: fault for fault in faults}
         # Each life of the agent has its own range of incarnation numbers.
         first = (life - 1) * INCARNATIONS_PER_LIFE
-        self.by_id = {device: DeviceEntry(first) for device in devices}
+        self.by_id = {id: DeviceEntry(first, is_due=id not in hardware.failed) for id in devices}
         self._may_fire = frozenset(self._faults)
 
     @property
@@ -249,7 +249,7 @@ class NodeDevices:
     def see_hardware(self, signals: tuple[HardwareSignal, ...], at: float) -> list[Effect]:
         """Act on new readings of the hardware probes."""
         effects: list[Effect] = []
-        before = self._hardware.degraded
+        degraded, was_starting = self._hardware.degraded, self.is_starting
         for outcome in self._hardware.observe(signals, at):
             match outcome:
                 case FailureEvent():
@@ -258,7 +258,8 @@ class NodeDevices:
                     effects += self._readmit(device)
                 case Dropped(count):
                     effects += self._owner.notify(SignsDropped(self._node, count))
-        if self._hardware.degraded != before:
+        # Recoveries would otherwise wait for workers that never start.
+        if self._hardware.degraded != degraded or (was_starting and not self.is_starting):
             effects.append(events.Write(self._owner.record))
         return effects
 

@@ -191,6 +191,17 @@ def test_a_node_has_an_nvlink_domain_only_if_its_gpus_agree(second: str, fabric:
     assert machine.record.fabric == fabric
 
 
+def test_a_node_whose_gpus_have_all_failed_does_not_report_that_workers_are_starting() -> None:
+    machine = AgentMachine(0, 1, (DEVICE,), "host:1", (), HEALTH, rules=load_rules())
+    machine.handle(events.Recorded(()))
+    assert machine.record.starting
+    effects = machine.handle(events.HardwareSeen((Message(Section.XID, 119, DEVICE, "NVML"),), 1.0))
+    effects += machine.handle(events.HardwareSeen((), 3.0))
+    assert events.Write(machine.record) in effects and not machine.record.starting
+    rejoined = AgentMachine(0, 2, (DEVICE,), "host:1", (), HEALTH, hardware=machine.hardware)
+    assert not rejoined.record.starting
+
+
 def test_page_faults_in_a_recovery_in_place_do_not_degrade_the_gpu() -> None:
     machine = AgentMachine(0, 1, (DEVICE,), "host:1", (), HEALTH, rules=load_rules())
     worker, fault = Member(DEVICE, 1), Message(Section.XID, 31, DEVICE, "NVML")
