@@ -58,7 +58,9 @@ class SnapshotWrites:
 
     def forget_deleted(self, found: SnapshotsFound) -> None:
         """Forget the snapshots that rank 0 deleted when it had completed a later checkpoint."""
-        newest, left = max(found.checkpoints, default=-1), {it.snapshot for it in found.shards}
+        left = {it.snapshot for it in found.shards}
+        # A rollback may have moved that checkpoint aside, after it wrote a snapshot in its place.
+        newest = max((*found.checkpoints, *(it.step for it in left)), default=-1)
         self._deleted = {it for it in self.written - left if it.step <= newest}
 
     def will_retry(self, state: State, now: float) -> bool:

@@ -17,7 +17,7 @@ from everstep.elastic.protocol.messages import (
     WriteSnapshot,
 )
 from everstep.elastic.protocol.recovery_checks import StepResult
-from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.ntp.layout.ranges import Range
 
 POLICY = partial(RerunConfig, on_correct_result="rollback")
@@ -109,6 +109,14 @@ def test_a_rollback_does_not_aim_at_a_snapshot_that_a_checkpoint_has_replaced(st
     stage.saved_steps = (14,)
     spike(stage)
     assert loaded(stage) == (15, Range(15, 22))
+
+
+def test_a_deleted_snapshot_stays_out_once_its_checkpoint_has_been_moved_aside(start):
+    resumed = shape_of(first_step=5, snapshot_on_disk=SnapshotId(1, 4))
+    stage = start((), (12,), POLICY(rollback_steps=100), shape=resumed)
+    stage.on_disk = (HeldSnapshot(SnapshotId(stage.plan.generation, 12), 6, tuple(range(6))),)
+    spike(stage)
+    assert loaded(stage) == (13, Range(13, 22))
 
 
 def test_failures_during_a_rollback_neither_load_abandoned_steps_nor_change_the_skips(start):
