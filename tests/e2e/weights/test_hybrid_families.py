@@ -89,7 +89,7 @@ def test_a_reduced_replica_computes_the_same(family, tmp_path):
     found = inspect_model(job(tmp_path))
     assert found.checked, found.refusal
     # megatron-core computes parts of these layers in float32.
-    assert found.checked.degree == 3 and found.checked.loss < 1e-7 and found.checked.gradient < 1e-4
+    assert found.checked.degree == 3 and found.checked.loss < 1e-7 and found.checked.gradient < 5e-5
 
 
 @pytest.mark.chaos
