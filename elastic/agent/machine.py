@@ -433,6 +433,9 @@ class AgentMachine:
     # Announcements, plans and fences.
 
     def _announce(self, quiesce: Quiesce) -> list[Effect]:
+        if quiesce.generation == self._answers.generation:
+            # The leader has retried a write that had timed out. Workers answer only once.
+            return []
         self._announced = max(self._announced, quiesce.generation)
         self._answers = _Answers(quiesce.generation, set(self.devices.ready))
         if quiesce.in_place:

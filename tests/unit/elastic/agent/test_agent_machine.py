@@ -19,7 +19,9 @@ from everstep.elastic.protocol.messages import (
     ForkServerLost,
     HealRequested,
     NodeProgress,
+    NodeReport,
     Quiesce,
+    Quiesced,
     Ready,
     RemoveOld,
     Stop,
@@ -200,6 +202,17 @@ def test_a_node_whose_gpus_have_all_failed_does_not_report_that_workers_are_star
     assert events.Write(machine.record) in effects and not machine.record.starting
     rejoined = AgentMachine(0, 2, (DEVICE,), "host:1", (), HEALTH, hardware=machine.hardware)
     assert not rejoined.record.starting
+
+
+def test_an_order_to_stop_that_arrives_twice_loses_no_answer() -> None:
+    machine, order = serving(), Quiesce(2, True, (), "a test")
+    first, second = (Quiesced(2, Member(it, 1), None, False, 0.0) for it in (DEVICE, OTHER))
+    for answer in first, second:
+        machine.handle(events.WorkerWrote(answer.member, Ready(answer.member)))
+    for event in order, events.WorkerWrote(first.member, first), order:
+        machine.handle(event)
+    effects = machine.handle(events.WorkerWrote(second.member, second))
+    assert effects == [events.Write(NodeReport(2, 0, (first, second)))]
 
 
 def test_page_faults_in_a_recovery_in_place_do_not_degrade_the_gpu() -> None:
