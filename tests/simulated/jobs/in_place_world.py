@@ -93,6 +93,9 @@ class KeepingSupervisor(CheckingSupervisor):
         mishap = rng.choice(MISHAPS) if rng.random() < self.world.mishap_rate else ""
         if mishap == "is stuck" or (self.rank and self.rank.is_stuck):
             self.world.clock.log("the process of %s is stuck", self.member)
+            # After a stall, nobody can tell this from a kernel that hangs.
+            order = self._restarts._order
+            self.was_stuck |= bool(self.rank and order and order.ask_agents and order.abort_all)
         elif mishap == "crashes":
             self._crash()
         else:

@@ -294,6 +294,9 @@ class MegatronOracle(Oracle):
         return is_script or is_late or is_twice or (is_lost and self._owed() < 0)
 
     def reads(self, run_dir: Path, finished: Finish) -> None:
+        # A new leader need not make up for the lost entry about a step that it rolls back.
+        undone = (n for n, plan in self.plans.items() if self._is_void(n, plan.resume_step))
+        self.journaled -= {("resumed", generation) for generation in undone}
         super().reads(run_dir, finished)
         if finished.outcome != "failed" and not self._disk.has_failed:
             entries = map(json.loads, (run_dir / "journal.jsonl").read_text().splitlines())
