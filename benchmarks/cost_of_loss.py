@@ -36,7 +36,7 @@ from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.stages import stage_chunks
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
-from everstep.trainer.views.plan_failure_costs import random_coordinates
+from everstep.trainer.views.random_failures import random_coordinates
 
 
 class Job(NamedTuple):

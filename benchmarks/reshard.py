@@ -50,8 +50,9 @@ from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from benchmarks.lib.switches import Exchange
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.exchange import Message, post
+from everstep.ntp.comm.exchange import post
 from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import Axis, TensorSpec, atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 import threading
-import traceback
 from collections import deque
 from contextlib import suppress
 
 import torch
 
+from everstep.elastic.worker.stack_frames import FRAMES, training_frames
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, Wait
 from everstep.ntp.comm.collective_log import Channel
 from everstep.ntp.comm.communicator import Communicator
 from everstep.ntp.comm.process_groups import ProcessGroups
 
-FRAMES = 8
 PLUMBING = re.compile(r"/ntp/comm/|/torch/(distributed/|nn/modules/module|autograd/function)")
 RARE = re.compile(
     r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/|/trainer/own_loop/checkpoint/"
@@ -60,27 +58,6 @@ def stack_snapshot(
         is_rare=any(map(RARE.search, frames)),
         recorded=recorder.says(wait),
     )
-
-
-def training_frames() -> list[str]:
-    """Return the Python stacks of the main thread and of torch's backward threads.
-
-    The frames are listed innermost first, each as ``file:line function``.
-    """
-    # On a GPU, the backward pass runs in a torch thread that Python did not start.
-    started = {known.ident for known in threading.enumerate() if "Dummy" not in known.name}
-    tops, main = sys._current_frames(), threading.main_thread().ident
-    threads = [*(tops.keys() - started), main or 0]
-    try:
-        return [
-            f"{frame.f_code.co_filename}:{line} {frame.f_code.co_name}"
-            for thread in threads
-            for frame, line in traceback.walk_stack(tops[thread])
-        ]
-    finally:
-        # `tops` holds this function's frame, which holds `tops`. That cycle would keep the frames
-        # of the training thread, and their tensors, alive until the next garbage collection.
-        tops.clear()
 
 
 def _name(within: Communicator, channel: Channel) -> str:

@@ -41,7 +41,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import AllgatherOptions, ReduceScatterOptions
 
 from everstep.ntp.comm import gloo, tags
-from everstep.ntp.comm.exchange import Message
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 

@@ -1,4 +1,4 @@
-"""Point-to-point messages, and the functions that start an exchange of them.
+"""Starts an exchange of point-to-point messages, on gloo or NCCL.
 
 The messages of an exchange are matched by sender, receiver and tag, in the order in which both
 sides list them. Both sides derive that order from the same plan. All messages are posted before any
@@ -9,20 +9,10 @@ wait, so no communication pattern can deadlock. `ntp.comm.sentinel_exchange` and
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any
 
-import torch
-
+from everstep.ntp.comm.send_recv import Message, post_batch
 from everstep.ntp.comm.stable_group import StableGroup
-
-
-@dataclass(frozen=True, slots=True)
-class Message:
-    """A contiguous tensor to or from `peer` (a rank of the group)."""
-
-    peer: int
-    tensor: torch.Tensor
 
 
 def post(
@@ -39,21 +29,3 @@ def post(
     if not receives and not sends:
         return []
     return [post_batch(group, sends, receives, tag)]
-
-
-def post_batch(
-    group: Any, sends: Sequence[Message], receives: Sequence[Message], tag: int = 0
-) -> Any:
-    """Start messages as one batch in an NCCL group, and return the Work to wait for."""
-    # NCCL runs messages in order. Without a batch, two ranks that both receive first would
-    # deadlock.
-    group._start_coalescing()
-    try:
-        for message in receives:
-            group.recv([message.tensor], message.peer, tag)
-        for message in sends:
-            group.send([message.tensor], message.peer, tag)
-    finally:
-        # A batch that stays open would swallow all later operations of this thread.
-        batch = group._end_coalescing()
-    return batch

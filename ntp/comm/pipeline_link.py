@@ -26,8 +26,8 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.comm import tags
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 

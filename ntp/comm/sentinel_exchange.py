@@ -25,7 +25,8 @@ from typing import Any
 import torch
 
 from everstep.ntp.comm import tags
-from everstep.ntp.comm.exchange import Message, post
+from everstep.ntp.comm.exchange import post
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.stable_group import StableGroup
 
 WHOLE_BYTES = 16 * 1024

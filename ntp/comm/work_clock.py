@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 
+from everstep.ntp.comm.gpu_sleep import cycles_per_millisecond
+
 
 class WorkClock:
     """The compute clock of a CPU. It runs from `begin` to `end`, except from `pause` to `resume`.
@@ -108,14 +110,3 @@ class CudaWorkClock(WorkClock):
             self._cycles = self._cycles or cycles_per_millisecond()
             usual = self._usual[len(self._timestamps) // 2 % len(self._usual)]
             torch.cuda._sleep(int(usual * (self.slowed - 1.0) * self._cycles))
-
-
-def cycles_per_millisecond() -> float:
-    """Return the argument that makes `torch.cuda._sleep` take one millisecond on this GPU."""
-    before, after = (torch.cuda.Event(enable_timing=True) for _ in range(2))
-    torch.cuda._sleep(1)  # The first call loads its kernel.
-    before.record()
-    torch.cuda._sleep(10**7)
-    after.record()
-    after.synchronize()
-    return 10**7 / float(before.elapsed_time(after))

@@ -23,9 +23,9 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from everstep.ntp.comm import tags
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.partial_sums import PartialSums
 from everstep.ntp.comm.pipeline_link import Neighbours, pipeline_link_class
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.micro_batches import arrivals, group_size

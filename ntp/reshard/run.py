@@ -24,7 +24,7 @@ import torch
 
 from everstep.ntp.comm import tags
 from everstep.ntp.comm.acked_exchange import AckedExchange
-from everstep.ntp.comm.exchange import Message
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.buckets import Boxes
 from everstep.ntp.model.local_shards import StateBlock, common_views

@@ -26,7 +26,7 @@ from torch import Tensor
 
 from everstep.ntp.comm import tags
 from everstep.ntp.comm.collectives import all_reduce, reduce_scatter
-from everstep.ntp.comm.exchange import Message
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.sync.bundles import Bundle

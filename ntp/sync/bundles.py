@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from everstep.ntp.comm.exchange import Message
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.layout.buckets import part_boxes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard

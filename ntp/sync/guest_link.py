@@ -23,7 +23,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from everstep.ntp.comm.exchange import Message, post_batch
+from everstep.ntp.comm.send_recv import Message, post_batch
 from everstep.ntp.layout.guest_routes import Block, in_messages, overlaps
 
 MESSAGE_ELEMENTS: Final = 1 << 26

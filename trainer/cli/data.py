@@ -192,8 +192,8 @@ def checksum(
     read. If PREFIX.sums already exists, the command verifies the whole dataset instead.
     """
     from everstep.trainer.data.checksums import write_sums
-    from everstep.trainer.data.conversations import open_marks
     from everstep.trainer.data.errors import DataError
+    from everstep.trainer.data.marks import open_marks
     from everstep.trainer.data.token_file import open_tokens
 
     try:
@@ -231,8 +231,8 @@ def inspect(
     A conversation is printed in full, with labels that show which tokens count toward the loss.
     """
     from everstep.trainer.data.builder.tokenizers import open_tokenizer
-    from everstep.trainer.data.conversations import open_marks
     from everstep.trainer.data.errors import DataError
+    from everstep.trainer.data.marks import open_marks
     from everstep.trainer.data.record import read_record
     from everstep.trainer.data.samples import LOOKED_AT_BYTES
     from everstep.trainer.data.token_file import open_tokens

@@ -7,51 +7,22 @@ determine the order of the samples, and which conversation of a given length goe
 
 If a training stage changes the sequence length within an epoch, the unused conversations are packed
 again.
-
-The loss mask is a second data set in Megatron's format, PREFIX.marks. It has a 1 for each token
-that contributes to the loss, and a 0 for every other token.
 """
 
 from __future__ import annotations
 
 from copy import copy
 from dataclasses import dataclass
-from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from everstep.elastic.config.paths import located
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.packing import Packing
 from everstep.trainer.data.permutation import among_first, key_of, permuted
-from everstep.trainer.data.record import read_record
 from everstep.trainer.data.sample import Packed
-from everstep.trainer.data.token_file import TokenFile, open_tokens
-
-MARKS: Final = ".marks"
-
-
-def open_marks(file: TokenFile) -> TokenFile | None:
-    """Open the loss mask of a chat data set. Returns None for plain documents, or raises
-    DataError."""
-    prefix, record = f"{file.prefix}{MARKS}", read_record(file.prefix)
-    absent = [name for name in (f"{prefix}.bin", f"{prefix}.idx") if not located(name).exists()]
-    if len(absent) == 2 and (record is None or record.marked_tokens is None):
-        return None
-    if absent:
-        raise DataError(
-            f"{file.prefix} is a chat data set, but {absent[0]} does not exist. Copy {prefix}.* "
-            "along with the data set's other files."
-        )
-    marks = open_tokens(prefix)
-    if not np.array_equal(marks.lengths, file.lengths):
-        raise DataError(
-            f"{prefix}.idx and {file.prefix}.idx describe different conversations. Copy all files "
-            "of the data set again."
-        )
-    return marks
+from everstep.trainer.data.token_file import TokenFile
 
 
 @dataclass(frozen=True, slots=True)

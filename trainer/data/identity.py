@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.conversations import open_marks
 from everstep.trainer.data.corpus import load_corpus
+from everstep.trainer.data.marks import open_marks
 from everstep.trainer.data.token_file import open_tokens
 
 

@@ -24,10 +24,11 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.stages import TrainingStage, largest_batch, stages_of
 from everstep.trainer.data.blend import Blend, whole_parts
-from everstep.trainer.data.conversations import MARKS, Conversations, open_marks
+from everstep.trainer.data.conversations import Conversations
 from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.documents import Documents
 from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.marks import MARKS, open_marks
 from everstep.trainer.data.permutation import key_of
 from everstep.trainer.data.record import read_record
 from everstep.trainer.data.sample import Packed, Sample, SampleSource

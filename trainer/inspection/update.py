@@ -26,8 +26,8 @@ from everstep.trainer.config.updated import (
     value_of,
     with_settings,
 )
+from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import config_of_flags, keeping_save, read_flags
-from everstep.trainer.launch.script_job import open_script
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_changes, command_line, snapshot, user_files
 from everstep.trainer.script.snapshot import Snapshot

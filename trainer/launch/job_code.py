@@ -21,6 +21,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
@@ -29,6 +30,13 @@ from everstep.trainer.script import snapshot, user_files
 STORE_SECONDS = 10.0
 """The time that a process waits for the key-value store to tell whether its job is already running.
 """
+
+
+def open_script(script: Script) -> None:
+    """Take a snapshot of a script's source code before it first runs. Raises ModelRefused."""
+    keep_script(script)
+    if not snapshot.exists(script.path):
+        raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
 
 
 def keep_script(script: Script) -> None:

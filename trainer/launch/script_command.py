@@ -15,7 +15,7 @@ from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.config.short_job import ShortJob
-from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import script_of
 from everstep.trainer.launch.megatron.first_save import first_save, has_new_arguments
@@ -29,7 +29,7 @@ from everstep.trainer.launch.megatron.flags import (
     without_hooks,
 )
 from everstep.trainer.launch.preflight import count_accelerators
-from everstep.trainer.launch.script_job import job_of, open_script, read_script
+from everstep.trainer.launch.script_job import job_of, read_script
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,6 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.config.versions import PACKAGE_INFO, check_own_loop_versions, megatron_version
-from everstep.trainer.launch.job_code import keep_script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.metadata import inspect_model, model_metadata
 from everstep.trainer.script import snapshot
@@ -46,13 +45,6 @@ class Tried(msgspec.Struct, frozen=True):
     """`sys.path` as the script left it."""
     loss_draws: bool
     """Whether the loss function uses the global random generators."""
-
-
-def open_script(script: Script) -> None:
-    """Take a snapshot of a script's source code before it first runs. Raises ModelRefused."""
-    keep_script(script)
-    if not snapshot.exists(script.path):
-        raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
 
 
 def read_script(script: Script) -> Read:

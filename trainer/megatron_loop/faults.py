@@ -26,7 +26,7 @@ from everstep.elastic.faults.schema import (
 from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
 from everstep.elastic.worker.link import AgentLink, Received
-from everstep.ntp.comm.work_clock import cycles_per_millisecond
+from everstep.ntp.comm.gpu_sleep import cycles_per_millisecond
 from everstep.trainer.megatron_loop.assignment import Assignment, Gpu
 
 DEFAULT_BIT: Final = 20

@@ -7,7 +7,8 @@ it has others, and resumes from the snapshot before the step. The ranks then lea
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NoReturn
+from collections.abc import Callable
+from typing import Final, NoReturn, Protocol
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.data_order import merged
@@ -29,12 +30,9 @@ from everstep.trainer.megatron_loop.diagnosis import (
     verdict,
     verdict_on_repeat,
 )
-from everstep.trainer.megatron_loop.guest_exchange import GuestCheck
+from everstep.trainer.megatron_loop.votes import Votes
+from everstep.trainer.megatron_loop.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
-
-if TYPE_CHECKING:
-    from everstep.trainer.megatron_loop.steps import Steps
-    from everstep.trainer.megatron_loop.watch import Watch
 
 _KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
 MOST_RANKS_NAMED: Final = 8
@@ -42,10 +40,27 @@ BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE = range(3)
 """The numbers of a step's anomalies. The controller keeps the first report with each number."""
 
 
+class Progress(Protocol):
+    """What a rerun needs from the rank's steps. All ranks must call its methods together."""
+
+    votes: Votes
+    step_began: float
+
+    def newest_reading(self) -> Reading | None:
+        """Wait for the loss of the newest step that is done."""
+
+    def commit_pending(self) -> None:
+        """Wait until all ranks have completed their pending in-memory snapshots."""
+
+    def complete_snapshots(self) -> None:
+        """Wait until the agents have all snapshots before a suspect step."""
+
+
 class Reruns:
     """Handles the anomalies that Megatron's checks and the loss curve show.
 
     It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
+    `guest_results` returns each guest's loss and gradient norm in the repeated step.
     """
 
     def __init__(
@@ -53,15 +68,16 @@ class Reruns:
         assignment: Assignment,
         link: AgentLink,
         watch: Watch,
-        steps: Steps,
-        guests: GuestCheck,
+        steps: Progress,
+        guest_results: Callable[[], list[tuple[float, float]]],
     ) -> None:
         self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
         plan = assignment.plan
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         repeated = plan.pending_rerun.step if plan.pending_rerun else None
-        self._guests, self._culprits = guests, Culprits(assignment, watch, steps.votes)
+        self._guest_results = guest_results
+        self._culprits = Culprits(assignment, watch, steps.votes)
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
@@ -131,7 +147,7 @@ class Reruns:
         full = self._local.of_groups(own, len(groups) - len(plan.guests))
         return [
             ReplicaResult(tuple(it.member for replica in group for it in plan.rows[replica]), *sums)
-            for group, sums in zip(groups, full + self._guests.rerun_results(), strict=True)
+            for group, sums in zip(groups, full + self._guest_results(), strict=True)
         ]
 
     def step_committed(self, done: StepDone, reading: Reading) -> None:

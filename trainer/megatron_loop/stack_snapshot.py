@@ -17,7 +17,7 @@ from typing import Final
 
 import torch
 
-from everstep.elastic.worker.stack_snapshot import FRAMES, training_frames
+from everstep.elastic.worker.stack_frames import FRAMES, training_frames
 from everstep.health.hangs import StackSnapshot
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.assignment import Assignment

@@ -140,7 +140,7 @@ class Steps:
         self._check = RecoveryCheck(assignment, link, watch, votes)
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early)
-        self._reruns = Reruns(assignment, link, watch, self, guests)
+        self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
         why = assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
         self._schedule.rule_out(why, reports=assignment.rank == 0)
 

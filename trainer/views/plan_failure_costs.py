@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from random import Random
 from statistics import mean
 
 from rich.console import Console, Group
@@ -27,16 +26,12 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 from everstep.trainer.model.metadata import sharded
 from everstep.trainer.views.plan_formatting import amount
-from everstep.trainer.views.plan_text import MODEL, row_table
+from everstep.trainer.views.plan_text import MODEL
+from everstep.trainer.views.random_failures import random_coordinates
+from everstep.trainer.views.row_table import row_table
 
 Row = tuple[str, str]
 TOLERANCE = 0.01
-
-
-def random_coordinates(shape: JobShape, lost: int, seed: int) -> list[Coordinate]:
-    """Return the replica, pipeline stage and TP rank of `lost` randomly chosen workers."""
-    slots = (divmod(n, shape.tensor) for n in Random(seed).sample(range(shape.workers), lost))
-    return sorted(Coordinate(*divmod(group, shape.stages), slot) for group, slot in slots)
 
 
 def random_losses(config: RunConfig, lost: int, seeds: int) -> Group:

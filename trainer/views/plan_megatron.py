@@ -28,9 +28,9 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
-from everstep.trainer.views.plan_failure_costs import random_coordinates
 from everstep.trainer.views.plan_formatting import amount, loss_outcome
-from everstep.trainer.views.plan_text import row_table
+from everstep.trainer.views.random_failures import random_coordinates
+from everstep.trainer.views.row_table import row_table
 
 Row = tuple[str, str]
 

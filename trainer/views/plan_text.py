@@ -35,6 +35,7 @@ from everstep.trainer.views.plan_formatting import (
     failure_title,
     owned_ranges,
 )
+from everstep.trainer.views.row_table import row_table
 
 TABLES_SHOWN = 6
 """The most groups of identical replicas for which a table of TP ranks is printed. The others get
@@ -178,14 +179,6 @@ def _moves(forecast: Forecast, element: ElementBytes) -> Iterator[RenderableType
         most = amount(hidden[0].elements * element.moved)
         total = amount(sum(transfer.elements for transfer in hidden) * element.moved)
         yield Text(f"and {counted(len(hidden), 'more pair')} of at most {most}, {total} in total")
-
-
-def row_table(rows: Iterable[tuple[str, str]]) -> Table:
-    """Return a two-column table of labels and values."""
-    table = Table.grid(padding=(0, 2))
-    for name, value in rows:
-        table.add_row(Text(name, style="dim"), value)
-    return table
 
 
 def _rows(forecast: Forecast, element: ElementBytes) -> Iterator[tuple[str, str]]:

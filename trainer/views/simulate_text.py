@@ -21,7 +21,7 @@ from everstep.elastic.simulation.layouts import Layout
 from everstep.elastic.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
 from everstep.elastic.simulation.verify import Check, agree
 from everstep.health.formatting import duration
-from everstep.trainer.views.plan_text import row_table
+from everstep.trainer.views.row_table import row_table
 
 NAMES = {
     Policy.MEGATRON: "everstep on Megatron's loop",

@@ -33,8 +33,8 @@ from everstep.health.events import DeviceId
 from everstep.ntp.comm import communicator, exchange, nccl, process_groups
 from everstep.ntp.comm.collective_log import Milestone
 from everstep.ntp.comm.communicator import GroupAborted
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec

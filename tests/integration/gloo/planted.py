@@ -21,8 +21,8 @@ import everstep.trainer.own_loop.step.data_parallel
 import everstep.trainer.own_loop.step.layout_switch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.comm import tags
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.pipeline_link import Neighbours, Pair
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.model.experts import ExpertShard

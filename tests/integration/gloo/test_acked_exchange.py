@@ -11,8 +11,8 @@ import torch
 from harness import TIMEOUT_SECONDS, Cluster, Rank
 
 from everstep.ntp.comm.acked_exchange import AckedExchange
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import is_connection_error
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 
 TAG, READY_TAG = 1, 2

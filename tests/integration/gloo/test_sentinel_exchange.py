@@ -13,8 +13,8 @@ from harness import Cluster, Rank
 
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.health.probes.process import is_stopped
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.sentinel_exchange import SentinelExchange
 
 BIG = 64 * 1024 * 1024

@@ -46,8 +46,8 @@ from everstep.trainer.data.builder.tokenizers import (
     tokenizer_name,
 )
 from everstep.trainer.data.checksums import write_sums
-from everstep.trainer.data.conversations import MARKS
 from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.marks import MARKS
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.data.token_file import write_index
 

@@ -14,11 +14,10 @@ from everstep.trainer.config.megatron_checks import disagreements
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script, job_name
-from everstep.trainer.launch.job_code import final_code
+from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.megatron.command_form import python_prefix, variables_for_reading
 from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
-from everstep.trainer.launch.script_job import open_script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script import snapshot
 

@@ -8,8 +8,8 @@ from dataclasses import replace
 from torch import nn
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.comm.exchange import Message
 from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.buckets import in_backward_order

@@ -15,7 +15,7 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout, with_active
 from everstep.trainer.model.job_shape import cluster_devices
 from everstep.trainer.model.job_shape import job_shape as shape_of
-from everstep.trainer.views.plan_failure_costs import random_coordinates
+from everstep.trainer.views.random_failures import random_coordinates
 
 WORK = AtomSizes(kv_group=100, mlp_column=10, vocab_row=1, replicated=7)
 SHAPE = job_shape(tensor=4, counts=AtomCounts(8, 12, 16), stage_sizes=WORK)

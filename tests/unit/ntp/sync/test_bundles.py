@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from everstep.ntp.comm.exchange import Message
+from everstep.ntp.comm.send_recv import Message
 from everstep.ntp.layout.roles import Roles, part_of
 from everstep.ntp.model.megatron_cpu import prepare
 from everstep.ntp.sync.bundles import Bundle, Peers

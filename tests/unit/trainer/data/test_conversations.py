@@ -11,9 +11,10 @@ from hypothesis import strategies as st
 
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.conversations import Conversations, open_marks
+from everstep.trainer.data.conversations import Conversations
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.identity import fingerprints
+from everstep.trainer.data.marks import open_marks
 from everstep.trainer.data.packing import Packing
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.data.sample import Packed

@@ -4,17 +4,35 @@ from __future__ import annotations
 
 from contextlib import suppress
 from importlib import import_module
-from typing import Any
+from typing import Any, Protocol
 
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.loggers import Loggers
+
+
+class Logs(Protocol):
+    """Keeps a job's TensorBoard and W&B logs in one run across restarts."""
+
+    def follow_tensorboard(self, writer: Any) -> None:
+        """Track the events of a SummaryWriter that was just created."""
+
+    def follow_wandb(self, wandb: Any) -> None:
+        """Make this process's first W&B run continue the job's run."""
+
+    def begin(self, iteration: int) -> None:
+        """Make the logs end exactly at `iteration`, where training resumes."""
+
+    def mark(self, iteration: int) -> None:
+        """Record that all values of `iteration` are logged."""
+
+    def once_written(self, call: Call) -> Any:
+        """Run `call` once the logs of all finished iterations are on disk."""
 
 
 class LoggerHooks:
     """The hooks that drive `loggers`. Attach them in the last rank only."""
 
-    def __init__(self, loggers: Loggers) -> None:
+    def __init__(self, loggers: Logs) -> None:
         self._loggers = loggers
         with suppress(ImportError):
             loggers.follow_wandb(import_module("wandb"))
