@@ -237,7 +237,7 @@ test-oldest-megatron: conda-setup
 		tests/gpu/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
 
 test-newest-torch: conda-install
-	$(call conda-pytest) tests/unit/ntp/sync tests/unit/trainer/own_loop/step/test_optim.py tests/unit/ntp/model/test_rotary.py
+	$(call conda-pytest) tests/unit/ntp/uneven/sync tests/unit/trainer/own_loop/step/test_optim.py tests/unit/ntp/uneven/model/test_rotary.py
 
 # The installed package must work in a directory whose modules have the same names as ours, and
 # without triton, which it does not install.
@@ -283,7 +283,7 @@ chaos-simulation: setup-all
 # The test that is left out needs a click that captures standard error separately.
 test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
-	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/model/test_without_triton.py
+	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
 	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
 		tests/gpu/cuda/test_jobs_on_gpus.py::test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint \

@@ -1,4 +1,4 @@
-"""Time star and ring all-reduce over gloo, to choose `ntp.comm.gloo.STAR_LIMIT_BYTES`.
+"""Time star and ring all-reduce over gloo, to choose `ntp.uneven.comm.gloo.STAR_LIMIT_BYTES`.
 
     python -m benchmarks.all_reduce [--quick]
 
@@ -56,10 +56,10 @@ def compare(connection: Connection, rank: int, size: int, address: str, budget: 
     import torch.distributed as dist
 
     from everstep.elastic.rendezvous.client import RendezvousStore
-    from everstep.ntp.comm import gloo
-    from everstep.ntp.comm.communicator import GroupSettings
-    from everstep.ntp.comm.process_groups import ProcessGroups
     from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+    from everstep.ntp.uneven.comm import gloo
+    from everstep.ntp.uneven.comm.communicator import GroupSettings
+    from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 
     torch.set_num_threads(1)
     groups = ProcessGroups(GroupSettings("gloo", LOOPBACK, 60.0, 60.0))
@@ -95,7 +95,7 @@ def _measure(size: int, logs: Path, budget: float) -> Timings:
 
 
 def _print(timings: dict[int, Timings]) -> None:
-    from everstep.ntp.comm.gloo import STAR_LIMIT_BYTES
+    from everstep.ntp.uneven.comm.gloo import STAR_LIMIT_BYTES
 
     table = Table(title="All-reduce over gloo: ring / star (ms of each)")
     table.add_column("tensor", justify="right")

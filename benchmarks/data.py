@@ -22,7 +22,7 @@ from rich.table import Table
 from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
 from benchmarks.lib.samples import verdict
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.data.documents import Documents
+from everstep.trainer.data.own_loop.documents import Documents
 from everstep.trainer.data.token_file import open_tokens, write_index
 
 SEQ_LENGTH = 2048

@@ -24,9 +24,9 @@ from benchmarks.lib.counting import Counted
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout import micro_batches
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.model import windows
-from everstep.ntp.model.attention import CausalAttention
-from everstep.trainer.model.provider import definition_of
+from everstep.ntp.uneven.model import windows
+from everstep.ntp.uneven.model.attention import CausalAttention
+from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.own_loop.checkpoint.chunk_digest import chunk_digest, chunk_keys
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState

@@ -14,9 +14,9 @@ from statistics import median
 
 from everstep.elastic.planning.job_shape import preferred_devices
 from everstep.elastic.planning.own_loop import ep_group_pace
+from everstep.elastic.planning.own_loop.expert_moves import expert_moves
 from everstep.elastic.planning.own_loop.forecast import Forecast, forecast, stopped
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.protocol.expert_moves import expert_moves
 from everstep.elastic.protocol.plan import Plan
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape

@@ -49,16 +49,16 @@ from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_rank
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from benchmarks.lib.switches import Exchange
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.exchange import post
-from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.comm.send_recv import Message
-from everstep.ntp.comm.stable_group import StableGroup
+from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.atoms import Axis, TensorSpec, atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout, with_active
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
-from everstep.ntp.reshard.chunks import MIB, TransferLimits
-from everstep.ntp.reshard.plan import ReshardPlan
+from everstep.ntp.layout.reshard_plan import ReshardPlan
+from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.ntp.uneven.comm.exchange import post
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from everstep.ntp.uneven.comm.stable_group import StableGroup
+from everstep.ntp.uneven.reshard.chunks import MIB, TransferLimits
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 TP_BASE, REPLICAS = 2, 2

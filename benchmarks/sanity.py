@@ -39,7 +39,7 @@ from benchmarks.lib.pairs import SHAPE
 from everstep.elastic.run_files.lines import read_summary
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.rerun.state_digest import Compared, state_digest
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

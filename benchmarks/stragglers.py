@@ -150,8 +150,8 @@ def _relief(_trials: int, scratch: Path) -> Iterator[Row]:
 
 
 def _bookkeeping(_trials: int, scratch: Path) -> Iterator[Row]:
-    from everstep.ntp.comm.collective_log import CollectiveLog
-    from everstep.ntp.comm.nccl import NcclCommunicator
+    from everstep.ntp.uneven.comm.collective_log import CollectiveLog
+    from everstep.ntp.uneven.comm.nccl import NcclCommunicator
 
     collective_log, group, found = CollectiveLog(), NcclCommunicator(None, ()), Stragglers()
     seconds = {DeviceId(0, index): 1.0 for index in range(8)}

@@ -23,6 +23,8 @@ from everstep.trainer.views.svg import document, rect, text
 
 ROOT = Path(__file__).resolve().parents[1]
 PICTURE = ROOT / "docs" / "architecture.svg"
+DETAIL = "trainer.megatron_loop"
+"""The package whose folders get a panel of their own."""
 
 
 class Box(NamedTuple):
@@ -40,8 +42,8 @@ BOXES: Mapping[str, Box] = {
     "trainer.views": Box(1.1, 3, "status, reports"),
     "trainer.inspection": Box(2.6, 1, "checks of a script"),
     "trainer.launch": Box(1.8, 2, "preparing a run"),
-    "trainer.own_loop": Box(2.5, 3, "everstep's own loop"),
-    "trainer.megatron_loop": Box(2.5, 5, "Megatron's own loop"),
+    "trainer.own_loop": Box(2.5, 3, "everstep's loop, frozen"),
+    "trainer.megatron_loop": Box(2.5, 5, "Megatron's loop, see below"),
     "trainer.weights": Box(1.8, 4, "import and export"),
     "trainer.numerics": Box(1, 6, "spikes, culprits"),
     "trainer.burn_in": Box(2.2, 6, "GPU tests"),
@@ -71,26 +73,34 @@ BOXES: Mapping[str, Box] = {
     "elastic.linux": Box(0.9, 9, "system calls"),
     "health.probes": Box(0, 0, "NVML, kernel log"),
     "health": Box(0, 1, "hangs, failures"),
-    "ntp.sync": Box(0, 0, "gradients"),
-    "ntp.reshard": Box(0, 1, "resharding"),
-    "ntp.model": Box(0.98, 0.5, "uneven layers"),
-    "ntp.comm": Box(1.96, 0.5, "process groups"),
-    "ntp.layout": Box(2.94, 0.5, "shard ownership"),
+    "ntp.padded": Box(0.5, 0, "padding, send/recv splits"),
+    "ntp.uneven": Box(2.4, 0, "everstep's loop, frozen"),
+    "ntp.common": Box(0.9, 1, "torch and NCCL helpers"),
+    "ntp.layout": Box(2, 1, "shard ownership"),
+    f"{DETAIL}.worker": Box(2, 0, "starts and kills ranks"),
+    f"{DETAIL}.rank": Box(2, 1, "process, plan, steps"),
+    f"{DETAIL}.reduced_tp": Box(0.4, 2, "guests"),
+    f"{DETAIL}.reruns": Box(0.4, 3, "NaNs and spikes"),
+    f"{DETAIL}.checkpoints": Box(1.6, 3, "saves and loads"),
+    f"{DETAIL}.snapshots": Box(2.7, 3, "state in host memory"),
+    f"{DETAIL}.votes": Box(0.4, 4, "committing a step"),
+    f"{DETAIL}.watch": Box(1.6, 4, "hangs, stragglers"),
+    f"{DETAIL}.metrics": Box(2.7, 4, "TensorBoard, W&B"),
+    f"{DETAIL}.communicators": Box(1.6, 5, "NCCL groups"),
+    f"{DETAIL}.warm_up": Box(3.9, 2, "warm spares"),
+    f"{DETAIL}.adapter": Box(2.7, 6, "hooks in Megatron"),
+    f"{DETAIL}.base": Box(0.9, 7, "assignment, errors"),
+    f"{DETAIL}.state": Box(2.7, 7, "layouts, checksums"),
 }
 
 
 class Panel(NamedTuple):
-    """The rectangle of a top-level package.
-
-    With `across`, the panel's arrows run to the right instead of downwards. `arrow_x` is where the
-    arrow from the panel above enters.
-    """
+    """The rectangle of a package. `arrow_x` is where the arrow from the panel above enters."""
 
     x: float
     y: float
     width: float
     height: float
-    across: bool
     arrow_x: float
 
 
@@ -111,12 +121,13 @@ _MIDDLE = _TOP + _height(11) + GAP
 _BOTTOM = _MIDDLE + _height(10) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
-    "trainer": Panel(MARGIN, _TOP, _FULL, _height(11), False, 40),
-    "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), False, 40),
-    "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), False, 40),
-    "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), True, 540),
+    "trainer": Panel(MARGIN, _TOP, _FULL, _height(11), 40),
+    "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), 40),
+    "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), 40),
+    "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), 540),
+    DETAIL: Panel(MARGIN, _BOTTOM + _height(2) + GAP, _FULL, _height(8), 40),
 }
-HEIGHT = _BOTTOM + _height(2) + MARGIN
+HEIGHT = PANELS[DETAIL].y + PANELS[DETAIL].height + MARGIN
 
 STYLE = """<style>
 .pure { fill: #dafbe1; stroke: #4ac26b; } .partly { fill: #ffffff; stroke: #4ac26b; }
@@ -139,6 +150,8 @@ def drawing() -> str:
     for module in sorted(graph.modules - {"everstep.__main__"}):
         if not (ROOT / "src" / module.replace(".", "/")).is_dir():
             files[_box(module)].append(module)
+            if folder := _box_in_detail(module):
+                files[folder].append(module)
     if files.keys() != BOXES.keys():
         raise ValueError(
             f"packages without an entry in BOXES: {sorted(files.keys() - BOXES.keys())}; "
@@ -146,8 +159,9 @@ def drawing() -> str:
         )
     imports: dict[str, set[str]] = {box: set() for box in files}
     for box, modules in files.items():
+        box_of = _box_in_detail if _panel_of(box) == DETAIL else _box
         for module in modules:
-            imports[box] |= {*map(_box, graph.find_modules_directly_imported_by(module))}
+            imports[box] |= {*map(box_of, graph.find_modules_directly_imported_by(module))}
         imports[box] = (imports[box] & BOXES.keys()) - {box}
     return document("The packages of everstep", WIDTH, HEIGHT, _body(files, imports))
 
@@ -167,16 +181,16 @@ def _body(files: Mapping[str, Sequence[str]], imports: Imports) -> Iterator[str]
         yield rect(x, y, BOX_WIDTH, BOX_HEIGHT, f'rx="6" class="{kind}"')
         yield text(x + BOX_WIDTH / 2, y + 19, box.rpartition(".")[2], "ink middle heading")
         yield text(x + BOX_WIDTH / 2, y + 35, BOXES[box].caption, "dim middle small")
-    for package, panel in PANELS.items():
+    for package in PANELS:
         inside = {
-            box: {other for other in imports[box] if _top_level(other) == package}
+            box: {other for other in imports[box] if _panel_of(other) == package}
             for box in imports
-            if _top_level(box) == package
+            if _panel_of(box) == package
         }
-        yield from _arrows(_without_implied(inside), panel.across)
+        yield from _arrows(_without_implied(inside))
     between: dict[str, set[str]] = {package: set() for package in PANELS}
     for box, others in imports.items():
-        between[_top_level(box)] |= {*map(_top_level, others)} - {_top_level(box)}
+        between[_panel_of(box)] |= {*map(_panel_of, others)} - {_panel_of(box)}
     for package, others in _without_implied(between).items():
         for other in sorted(others):
             yield from _package_arrow(package, other, imports)
@@ -200,8 +214,14 @@ def _box(module: str) -> str:
     return ".".join(parts[:2]) if len(parts) > 2 or is_folder else parts[0]
 
 
-def _top_level(box: str) -> str:
-    return box.partition(".")[0]
+def _box_in_detail(module: str) -> str:
+    """Return the folder of `DETAIL` that contains a module, or "" if none does."""
+    folder, _, rest = module.partition(f"{DETAIL}.")[2].partition(".")
+    return f"{DETAIL}.{folder}" if rest else ""
+
+
+def _panel_of(box: str) -> str:
+    return box.rpartition(".")[0] or box
 
 
 def _is_pure(module: str) -> bool:
@@ -236,34 +256,27 @@ def _without_implied(imports: Imports) -> dict[str, set[str]]:
 
 
 def _corner(box: str) -> tuple[float, float]:
-    panel, place = PANELS[_top_level(box)], BOXES[box]
+    panel, place = PANELS[_panel_of(box)], BOXES[box]
     return panel.x + PADDING + place.column * COLUMN, panel.y + TITLE + place.row * ROW
 
 
-def _arrows(imports: Imports, across: bool) -> Iterator[str]:
+def _arrows(imports: Imports) -> Iterator[str]:
     """Yield the arrows within a panel, spread over the sides of the boxes."""
-    along = 1 if across else 0
 
-    def spread(box: str, others: Iterable[str], size: float) -> dict[str, float]:
+    def spread(box: str, others: Iterable[str]) -> dict[str, float]:
         """Return how far each arrow is from the middle of the side of `box`."""
-        ordered = sorted(others, key=lambda other: (_corner(other)[along], other))
-        step = min(26.0, size / (len(ordered) + 1))
+        ordered = sorted(others, key=lambda other: (_corner(other)[0], other))
+        step = min(26.0, BOX_WIDTH / (len(ordered) + 1))
         return {o: (i - (len(ordered) - 1) / 2) * step for i, o in enumerate(ordered)}
 
-    size = BOX_HEIGHT if across else BOX_WIDTH
     for box, others in imports.items():
-        leaving = spread(box, others, size)
+        leaving = spread(box, others)
         for other in sorted(others):
-            entering = spread(other, (r for r in imports if other in imports[r]), size)
+            entering = spread(other, (r for r in imports if other in imports[r]))
             (x0, y0), (x1, y1) = _corner(box), _corner(other)
-            if across:
-                x0, y0 = x0 + BOX_WIDTH, y0 + BOX_HEIGHT / 2 + leaving[other]
-                y1 += BOX_HEIGHT / 2 + entering[box]
-                bend = f"C{(x0 + x1) / 2:.1f} {y0:.1f} {(x0 + x1) / 2:.1f} {y1:.1f}"
-            else:
-                x0, y0 = x0 + BOX_WIDTH / 2 + leaving[other], y0 + BOX_HEIGHT
-                x1 += BOX_WIDTH / 2 + entering[box]
-                bend = f"C{x0:.1f} {(y0 + y1) / 2:.1f} {x1:.1f} {(y0 + y1) / 2:.1f}"
+            x0, y0 = x0 + BOX_WIDTH / 2 + leaving[other], y0 + BOX_HEIGHT
+            x1 += BOX_WIDTH / 2 + entering[box]
+            bend = f"C{x0:.1f} {(y0 + y1) / 2:.1f} {x1:.1f} {(y0 + y1) / 2:.1f}"
             yield (
                 f'<path class="link" d="M{x0:.1f} {y0:.1f} {bend} {x1:.1f} {y1:.1f}" '
                 'marker-end="url(#head)"/>'
@@ -276,7 +289,7 @@ def _package_arrow(package: str, other: str, imports: Imports) -> Iterator[str]:
         (box, target)
         for box, targets in imports.items()
         for target in targets
-        if (_top_level(box), _top_level(target)) == (package, other)
+        if (_panel_of(box), _panel_of(target)) == (package, other)
     ]
     ends = [_names(boxes) for boxes in zip(*crossing, strict=True)]
     x, y = PANELS[other].arrow_x, PANELS[other].y

@@ -21,9 +21,9 @@ from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promi
 from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
 
 BUSY_CYCLES = 1 << 31
 """GPU cycles of a kernel that runs for about a second."""

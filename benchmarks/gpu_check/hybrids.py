@@ -18,12 +18,12 @@ from benchmarks.gpu_check.precisions import ACTIVE, LOSS_ROUNDING, MODEL, comput
 from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
 from benchmarks.lib.common import DEMO_CONFIG
 from benchmarks.lib.ranks import give
-from everstep.ntp.comm.communicator import CPU
 from everstep.ntp.layout.geometry import full_layout, with_active
-from everstep.ntp.model.measure import FakeGroup
+from everstep.ntp.uneven.comm.communicator import CPU
+from everstep.ntp.uneven.model.measure import FakeGroup
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 
 MIXERS = {
     "Mamba": (

@@ -16,7 +16,7 @@ from everstep.elastic.planning.own_loop.forecast import Forecast, forecast
 from everstep.elastic.run_files.speed import speed_of
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-from everstep.trainer.operations.demo import TOLERANCE
+from everstep.trainer.operations.own_loop.demo import TOLERANCE
 from everstep.trainer.views.compare import compare_runs
 
 MEGABYTE = 1e6

@@ -15,19 +15,19 @@ from benchmarks.lib.common import DEMO_CONFIG
 from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.health.events import DeviceId
-from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.geometry import ReplicaLayout, full_layout, with_active
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.sequences import Packing, Sequences
-from everstep.ntp.model.slot import Slot
+from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.sequences import Packing, Sequences
+from everstep.ntp.uneven.model.slot import Slot
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.own_loop.rerun.runtime import MOST_TOLERANCE
 from everstep.trainer.own_loop.step.device import take_device
 from everstep.trainer.own_loop.step.initial_weights import initialize

@@ -14,8 +14,8 @@ from benchmarks.gpu_check.session import Row, Session, promise
 from benchmarks.lib.common import command, wait_for
 from everstep.elastic.linux.numa_nodes import allocating_on
 from everstep.elastic.linux.system_calls import memfd_create
-from everstep.trainer.megatron_loop.pinned_buffers import PIECE_BYTES, PinnedBuffers
-from everstep.trainer.megatron_loop.snapshot_layout import in_segments
+from everstep.trainer.megatron_loop.snapshots.pinned_buffers import PIECE_BYTES, PinnedBuffers
+from everstep.trainer.megatron_loop.state.snapshot_layout import in_segments
 
 
 def pinning(session: Session) -> Iterator[Row]:

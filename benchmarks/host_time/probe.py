@@ -175,11 +175,13 @@ class Probe:
 
 
 def _probed_worker(connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.trainer.megatron_loop import snapshots
-    from everstep.trainer.megatron_loop.snapshot_layout import lay_out
     from everstep.trainer.script import snapshot as user_code
 
     run_script = user_code.run_script
+    snapshots = import_module("everstep.trainer.megatron_loop.snapshots")
+    # This is a plain module in the releases up to 0.5.0, which --against may name.
+    if hasattr(snapshots, "__path__"):
+        snapshots = import_module(".snapshots", snapshots.__name__)
 
     def write(found: dict[str, Any]) -> None:
         found["tensors"] = len(laid_out.call_args.args[0])
@@ -195,7 +197,7 @@ def _probed_worker(connection: Connection, spec: WorkerSpec) -> None:
         run_script(path)
 
     with (
-        patch.object(snapshots, "lay_out", wraps=lay_out) as laid_out,
+        patch.object(snapshots, "lay_out", wraps=snapshots.lay_out) as laid_out,
         patch.object(user_code, "run_script", run_probed),
     ):
         worker_main(connection, spec)

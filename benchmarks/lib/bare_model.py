@@ -16,16 +16,16 @@ import torch.distributed as dist
 from torch.optim.adamw import adamw
 
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.slot import Slot
-from everstep.ntp.model.windows import square_norm
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.slot import Slot
+from everstep.ntp.uneven.model.windows import square_norm
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schedule import schedule_of
-from everstep.trainer.data.samples import open_samples
-from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.data.own_loop.samples import open_samples
+from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.layout_switch import model_numerics
 from everstep.trainer.own_loop.step.shard_state import ShardState

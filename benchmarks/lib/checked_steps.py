@@ -23,11 +23,11 @@ from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_rank
 from benchmarks.lib.samples import verdict
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.partial_sums import PartialSums
-from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.ntp.uneven.comm.partial_sums import PartialSums
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.numerics.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.machine import RerunMachine

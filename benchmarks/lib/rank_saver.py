@@ -18,7 +18,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.own_loop.checkpoint.saver import Saver
 from everstep.trainer.own_loop.checkpoint.writer import Writer
-from everstep.trainer.weights.chunk_file import StateChunk
+from everstep.trainer.weights.own_loop.chunk_file import StateChunk
 
 WRITER_SECONDS = 60.0
 """Time limit for replacing a writer process."""

@@ -27,8 +27,8 @@ from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.snapshots.checksums import blocks_of, digest
 from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
 from everstep.elastic.snapshots.server import SnapshotServer
-from everstep.trainer.megatron_loop.restore import Restore
-from everstep.trainer.megatron_loop.snapshot_layout import (
+from everstep.trainer.megatron_loop.state.restore import Restore
+from everstep.trainer.megatron_loop.state.snapshot_layout import (
     WEIGHT,
     Form,
     Index,

@@ -27,12 +27,12 @@ from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.staging import new_memory
 from everstep.trainer.own_loop.checkpoint.writer import Writer
 from everstep.trainer.own_loop.step.shard_state import ShardState
-from everstep.trainer.weights.chunk_file import held_chunks, read_chunks
+from everstep.trainer.weights.own_loop.chunk_file import held_chunks, read_chunks
 
 STEP_SECONDS = 0.25
 """Duration of a step's forward and backward passes. They run on a GPU, and need no CPU."""

@@ -21,7 +21,7 @@ from benchmarks.lib.ways_to_save import EVERSTEP, WAYS
 from everstep.elastic.agent.spawn import ForkServer
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 LIMIT_SECONDS = 120.0

@@ -36,7 +36,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.staging import new_memory
 from everstep.trainer.own_loop.checkpoint.writer import WriteManifest, Writer, WriteShard, Written
-from everstep.trainer.weights.chunk_file import StateChunk
+from everstep.trainer.weights.own_loop.chunk_file import StateChunk
 
 WARM_UP_STEPS = 3
 TIMEOUT = timedelta(minutes=5)

@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 
-from everstep.ntp.comm import tags
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
-from everstep.ntp.reshard.chunks import TransferLimits
-from everstep.ntp.reshard.plan import ReshardPlan
+from everstep.ntp.layout.reshard_plan import ReshardPlan
+from everstep.ntp.uneven.comm import tags
+from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.trainer.own_loop.step.resharding import Resharding, StageStates
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

@@ -51,7 +51,7 @@ def _in_layers(connection: Connection, spec: WorkerSpec) -> None:
 
 
 def _worker(connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.ntp.comm.work_clock import WorkClock
+    from everstep.ntp.uneven.comm.work_clock import WorkClock
     from everstep.trainer.own_loop.step.step_data import StepData
 
     batch_of = StepData.batch

@@ -25,9 +25,9 @@ def main() -> None:
 
 
 def _worker(folder: Path, connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.elastic.worker.runtime import Worker
-    from everstep.ntp.comm import partial_sums
-    from everstep.ntp.model import windows
+    from everstep.elastic.worker.own_loop.runtime import Worker
+    from everstep.ntp.uneven.comm import partial_sums
+    from everstep.ntp.uneven.model import windows
 
     metered, begin_step = MeteredSteps(), Worker.begin_step
 

@@ -1,8 +1,8 @@
 """The manifest and indexes of a checkpoint: which bytes of which files hold each tensor.
 
 A checkpoint is a directory. Each worker writes one data file, its checkpoint shard
-(`ntp.layout.checkpoint_shards`), and a `ShardIndex` that locates each chunk in that file. The
-`Manifest` is written once all shards exist, and only then is the directory a checkpoint.
+(`ntp.uneven.layout.checkpoint_shards`), and a `ShardIndex` that locates each chunk in that file.
+The `Manifest` is written once all shards exist, and only then is the directory a checkpoint.
 
 Indexes and the manifest are JSON objects whose first key, ``checksum``, covers the bytes after it.
 The manifest also has the checksums of all other files. So every byte of a checkpoint is covered,

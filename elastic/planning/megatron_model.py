@@ -2,7 +2,7 @@
 
 The estimates follow from the script's flags, for a GPT with dense or MoE layers. They count only
 the large matrices, and assume balanced pipeline stages. The methods take either the model's own
-`Sizes` or the padded sizes of a reduced-TP replica (`ntp.layout.padding`).
+`Sizes` or the padded sizes of a reduced-TP replica (`ntp.padded.padding`).
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import NamedTuple
 
-from everstep.ntp.layout.padding import Sizes, padded, padded_vocabulary
+from everstep.ntp.padded.padding import Sizes, padded, padded_vocabulary
 
 
 class Parameters(NamedTuple):

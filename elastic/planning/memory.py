@@ -2,10 +2,10 @@
 
 A replica at a lower TP degree holds more state per GPU. During a layout change, a worker that keeps
 its position needs no more memory than the larger of the two layouts (see
-`ntp.reshard.layout_change`). A worker that moves to another position holds its old state until it
-has received all of the new state. Only parameters, gradients and optimizer state are counted, so
-`cluster.device_memory_bytes` must leave space for activations. The messages of a layout change use
-that space, because there are no activations then.
+`ntp.uneven.reshard.layout_change`). A worker that moves to another position holds its old state
+until it has received all of the new state. Only parameters, gradients and optimizer state are
+counted, so `cluster.device_memory_bytes` must leave space for activations. The messages of a layout
+change use that space, because there are no activations then.
 
 With the distributed optimizer, memory depends on whether a replica holds an optimizer shard, and a
 worker that is resharded holds its old and new optimizer shards at once. The planner drops a

@@ -35,8 +35,8 @@ from everstep.ntp.layout.geometry import AxisShards, ParallelLayout, ReplicaLayo
 from everstep.ntp.layout.groups import Coordinate, GroupSpec, groups_of
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range
+from everstep.ntp.layout.reshard_plan import ReshardPlan
 from everstep.ntp.layout.roles import Holders, part_of
-from everstep.ntp.reshard.plan import ReshardPlan
 
 
 class Action(StrEnum):

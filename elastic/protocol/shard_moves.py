@@ -5,7 +5,7 @@ workers, so a list of all moves would grow quadratically with the job. Instead, 
 its own moves from the plan, in time linear in the size of its pipeline stage.
 
 A move names sharding units (atoms). Its sender and receiver work out which elements of these atoms
-are in both of their shards (`ntp.layout.buckets`), and often there are none. A worker copies
+are in both of their shards (`ntp.uneven.layout.buckets`), and often there are none. A worker copies
 locally whatever it already has. The rest comes from the surviving workers that hold each old shard,
 which take turns. State that was not sharded counts as one shard that all replicas hold.
 """
@@ -23,7 +23,7 @@ from everstep.ntp.layout.geometry import ParallelLayout, ShardMap, SlotRef
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import Range, common, subtract
 from everstep.ntp.layout.roles import Holders
-from everstep.ntp.reshard.senders import NoHolder
+from everstep.ntp.layout.senders import NoHolder
 
 Atoms = Mapping[Axis | None, tuple[Range, ...]]
 """Ranges of sharding units (atoms) in ascending order, by axis. The item `None: ()` stands for all

@@ -1,13 +1,14 @@
 """Atoms, the smallest units of tensor-parallel sharding, and their sizes.
 
 Tensor parallelism splits every sharded tensor along one *axis*. On each axis, the *atom* is the
-smallest unit that can move from one slot (TP rank) to another. `ntp.model.measure` finds the axes
-of a model. The usual ones are:
+smallest unit that can move from one slot (TP rank) to another. `ntp.uneven.model.measure` finds the
+axes of a model. The usual ones are:
 
 - ``kv_group``: a KV head, the query heads that read it, and the matching columns of the output
   projection.
-- ``query_head``: replaces ``kv_group`` when KV groups are split (`ntp.model.split_kv_groups`). An
-  atom is one query head, or as few as the group's rows allow, with an equal fraction of these rows.
+- ``query_head``: replaces ``kv_group`` when KV groups are split
+  (`ntp.uneven.model.split_kv_groups`). An atom is one query head, or as few as the group's rows
+  allow, with an equal fraction of these rows.
 - ``mlp_column``: column j of the MLP, which is gate j and up j (or only up j), and column j of
   down.
 - ``vocab_row``: one token id, in the embedding and in the output layer.
@@ -64,7 +65,7 @@ class Update(StrEnum):
     """The way in which a training step updates a tensor.
 
     For EXPERT_BIAS and EXPERT_SHARES, the gradient buffer holds the number of tokens that were
-    routed to each expert (`ntp.model.router`).
+    routed to each expert (`ntp.uneven.model.router`).
     """
 
     GRADIENT = "gradient"

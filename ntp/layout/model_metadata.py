@@ -1,6 +1,7 @@
 """Model metadata: everything that processes without torch know about a model.
 
-`ntp.model.measure` derives the metadata from the model itself. A run stores it as model.json.
+`ntp.uneven.model.measure` derives the metadata from the model itself. A run stores it as
+model.json.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class ModelMetadata:
     """The number of attention channels, summed over all layers."""
     sums_shared_keys: bool = False
     """Whether everstep must sum the gradient of the positional key that all heads share in
-    multi-latent attention (`ntp.model.latent`)."""
+    multi-latent attention (`ntp.uneven.model.latent`)."""
     not_run: str | None = None
     """The error that kept the model from running on a CPU, if any. In that case, it is unknown
     which gradients must be summed over the TP group without sequence parallelism."""

@@ -1,8 +1,8 @@
 """Equal shards of a model's state, which data-parallel replicas divide among themselves.
 
-An `OptimizerShard` identifies a shard of the distributed optimizer (`ntp.layout.buckets`). It also
-identifies the part of a checkpoint that one replica writes when every replica holds the whole state
-(`ntp.layout.checkpoint_shards`).
+An `OptimizerShard` identifies a shard of the distributed optimizer (`ntp.uneven.layout.buckets`).
+It also identifies the part of a checkpoint that one replica writes when every replica holds the
+whole state (`ntp.uneven.layout.checkpoint_shards`).
 
 `atoms_of_part` computes these checkpoint shards. It groups the tensors by shape, which puts the
 same weight of all layers in one group. For each TP rank at the full TP degree, it concatenates the

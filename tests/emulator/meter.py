@@ -26,11 +26,16 @@ from tests.emulator.nccl.communicator import Communicator
 
 MATMULS = ("mm", "addmm", "bmm", "addbmm", "baddbmm", "_grouped_mm")
 OVERWRITING = ("copy_", "zero_", "fill_")
-PASSES = ("pipeline_parallel/schedules.py", "ntp/model/pipeline.py", "nn/modules/module.py")
-NOT_PASSES = ("param_and_grad_buffer.py", "finalize_model_grads.py", "ntp/sync/", "partial_sums.py")
+PASSES = ("pipeline_parallel/schedules.py", "ntp/uneven/model/pipeline.py", "nn/modules/module.py")
+NOT_PASSES = (
+    "param_and_grad_buffer.py",
+    "finalize_model_grads.py",
+    "ntp/uneven/sync/",
+    "partial_sums.py",
+)
 """Of the files in these two lists, the innermost one on the stack decides."""
 PROJECTS = ("everstep/", "megatron/")
-WRAPPERS = ("ntp/comm/stable_group.py", "ntp/comm/nccl.py")
+WRAPPERS = ("ntp/uneven/comm/stable_group.py", "ntp/uneven/comm/nccl.py")
 
 Observer = ctypes.CFUNCTYPE(None, c_char_p, c_int64, c_int64, c_bool, c_int64)
 

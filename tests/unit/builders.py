@@ -37,7 +37,7 @@ from everstep.ntp.layout.geometry import (
 )
 
 if TYPE_CHECKING:
-    from everstep.ntp.model.local_shards import LocalShards
+    from everstep.ntp.uneven.model.local_shards import LocalShards
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 DEMO = CONFIGS / "demo.yaml"

@@ -36,7 +36,8 @@ EXCEPTIONS = {
 }
 """They only write pickles: into such a pipe, and as `.metadata` for readers of PyTorch."""
 OF_PARENT = {
-    f"everstep.trainer.megatron_loop.{it}": {"pickle"} for it in ("supervisor", "assignment")
+    f"everstep.trainer.megatron_loop.{it}": {"pickle"}
+    for it in ("worker.supervisor", "base.assignment")
 }
 """A worker pickles an assignment for its own child, and relays none from its agent."""
 INERT = {"everstep.trainer.model.torch_records": {"pickle"}}

@@ -289,7 +289,7 @@ def demo(
     GPU.
     """
     from everstep.trainer.launch.prepare import RunRefused
-    from everstep.trainer.operations.demo import run_demo
+    from everstep.trainer.operations.own_loop.demo import run_demo
 
     loaded, injected = load_job(config, overrides or [], faults)
     with refusing(RunRefused):

@@ -63,13 +63,13 @@ def plan(
     from everstep.elastic.protocol.plan import NoPlan
     from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
-    from everstep.trainer.model.metadata import model_metadata
-    from everstep.trainer.views.plan_ep_groups import ep_group_rows
-    from everstep.trainer.views.plan_failure_costs import random_losses, what_would_help
+    from everstep.trainer.model.own_loop.metadata import model_metadata
+    from everstep.trainer.views.own_loop.plan_ep_groups import ep_group_rows
+    from everstep.trainer.views.own_loop.plan_failure_costs import random_losses, what_would_help
+    from everstep.trainer.views.own_loop.plan_stages import stage_report
+    from everstep.trainer.views.own_loop.plan_svg import draw
+    from everstep.trainer.views.own_loop.plan_text import render
     from everstep.trainer.views.plan_megatron import forecast_losses
-    from everstep.trainer.views.plan_stages import stage_report
-    from everstep.trainer.views.plan_svg import draw
-    from everstep.trainer.views.plan_text import render
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="--svg" if svg else ""))
     with refusing(ValueError):
@@ -134,11 +134,11 @@ def check_model(config: ConfigFile, overrides: Overrides = None) -> None:
     The exit code is 0 if the losses and gradients agree, 1 if they differ, and 2 if the command was
     refused.
     """
-    from everstep.trainer.launch.script_job import tried
+    from everstep.trainer.launch.own_loop.script_job import tried
     from everstep.trainer.launch.written_job import Use
-    from everstep.trainer.model.fit import validation_errors
-    from everstep.trainer.model.metadata import inspect_model
-    from everstep.trainer.views.model_check import tensors_by_axis, verdict
+    from everstep.trainer.model.own_loop.fit import validation_errors
+    from everstep.trainer.model.own_loop.metadata import inspect_model
+    from everstep.trainer.views.own_loop.model_check import tensors_by_axis, verdict
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="`model check`"))
     if loaded.on_megatron_loop:

@@ -13,16 +13,16 @@ from pkgutil import resolve_name
 import msgspec
 from msgspec import structs
 
+from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.model.measure import measure
-from everstep.ntp.model.without_triton import tolerate_missing_triton
-from everstep.trainer.inspection.check import check
+from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.inspection.copies import in_forked_children
+from everstep.trainer.inspection.own_loop.check import check
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.megatron_import import import_megatron
-from everstep.trainer.model.metadata import Answer, file_digest
-from everstep.trainer.model.provider import definition_of, settings_of
-from everstep.trainer.model.request import Request
+from everstep.trainer.model.own_loop.metadata import Answer, file_digest
+from everstep.trainer.model.own_loop.provider import definition_of, settings_of
+from everstep.trainer.model.own_loop.request import Request
 from everstep.trainer.script import snapshot
 
 

@@ -28,8 +28,8 @@ from everstep.trainer.launch.megatron.flags import (
     why_unread,
     without_hooks,
 )
+from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.preflight import count_accelerators
-from everstep.trainer.launch.script_job import job_of, read_script
 
 
 @dataclass(frozen=True)

@@ -27,8 +27,8 @@ from everstep.trainer.config.short_job import is_short, short_job
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.flags import check_against_flags, read_flags
+from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.script_command import read_short_job
-from everstep.trainer.launch.script_job import job_of, read_script
 
 _ONLY_FOR_MEGATRON: Final[dict[str, dict[str, Any]]] = {
     "script": {"loop": "megatron"},

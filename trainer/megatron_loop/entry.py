@@ -10,6 +10,6 @@ from everstep.trainer.config.payload import Payload
 
 def worker_main(connection: Connection, spec: WorkerSpec) -> None:
     """Run a worker until the job is over."""
-    from everstep.trainer.megatron_loop.supervisor import Supervisor
+    from everstep.trainer.megatron_loop.worker.supervisor import Supervisor
 
     Supervisor(connection, spec, Payload.model_validate_json(spec.payload).config).run()

@@ -8,9 +8,9 @@ Engine. In that case the fork server imports only torch, and each worker's stand
 from functools import partial
 from itertools import takewhile
 
-import everstep.trainer.megatron_loop.error_reports
-import everstep.trainer.megatron_loop.generation
-import everstep.trainer.megatron_loop.supervisor
+import everstep.trainer.megatron_loop.rank.error_reports
+import everstep.trainer.megatron_loop.rank.generation
+import everstep.trainer.megatron_loop.worker.supervisor
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE
 from everstep.trainer.megatron_loop.adapter.preloading import is_plain, preload
 from everstep.trainer.model.megatron_import import may_precede_fork

@@ -24,10 +24,10 @@ from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.replica_range import why_fixed
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import largest_batch
-from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.model.megatron_shape import shape_from_flags
-from everstep.trainer.model.metadata import sharded
-from everstep.trainer.model.revisions import has_fixed_microbatches
+from everstep.trainer.model.own_loop.fit import validated_metadata
+from everstep.trainer.model.own_loop.metadata import sharded
+from everstep.trainer.model.own_loop.revisions import has_fixed_microbatches
 
 
 def job_shape(config: RunConfig) -> JobShape:

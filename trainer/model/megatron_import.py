@@ -19,7 +19,7 @@ from unittest.mock import patch
 import torch
 
 from everstep.elastic.linux.system_calls import end_with
-from everstep.ntp.model.without_triton import tolerate_missing_triton
+from everstep.ntp.common.without_triton import tolerate_missing_triton
 
 MODULES = (
     "models.gpt",

@@ -15,7 +15,7 @@ from everstep.elastic.planning.job_shape import (
 from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.planning.protection import Obstacles
-from everstep.ntp.layout.padding import Sizes
+from everstep.ntp.padded.padding import Sizes
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import MOST_STEPS, RunConfig

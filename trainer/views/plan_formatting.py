@@ -16,7 +16,7 @@ from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.reshard.senders import atom_name
+from everstep.ntp.layout.senders import atom_name
 from everstep.trainer.views.progress_text import with_period
 
 UNITS = ("B", "kB", "MB", "GB", "TB", "PB")

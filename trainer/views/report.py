@@ -37,7 +37,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 from everstep.trainer.views.charts import Band, Series, loss_chart, slot_chart, throughput_chart
-from everstep.trainer.views.plan_svg import draw
+from everstep.trainer.views.own_loop.plan_svg import draw
 from everstep.trainer.views.progress_text import (
     delays_of,
     guest_of,

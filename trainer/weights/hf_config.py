@@ -15,7 +15,7 @@ from textwrap import shorten
 from typing import Any, Final
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.model.definition import GPT_OPTIONS, OWN_OPTIONS, YARN_OPTIONS
+from everstep.ntp.uneven.model.definition import GPT_OPTIONS, OWN_OPTIONS, YARN_OPTIONS
 from everstep.trainer.config.families.family import ACTIVATIONS, Ours, Theirs
 from everstep.trainer.config.families.table import FAMILIES
 from everstep.trainer.config.hf import SIZES, model_of, text_model

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.definition import Definition
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import EXACT, whole_slot
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.definition import Definition
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.measure import EXACT, whole_slot
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.weights.sources import WeightSource
 

@@ -21,9 +21,9 @@ from everstep.elastic.checkpoint.manifest import StateKind
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.model.definition import OWN_OPTIONS
+from everstep.ntp.uneven.model.definition import OWN_OPTIONS
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.model.torch_records import read_records
 from everstep.trainer.weights.hf_names import Cut
 from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_of

@@ -19,16 +19,16 @@ from everstep.elastic.config.cluster import ParallelConfig
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
-from everstep.trainer.config.changes import with_staged
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import model_of
 from everstep.trainer.config.model import SIZES, ModelConfig
+from everstep.trainer.config.own_loop.changes import with_staged
 from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
 from everstep.trainer.config.script import ScriptConfig
-from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.model.resume_invariants import MEGATRON, VOCABULARY, softmax_rows
-from everstep.trainer.model.revisions import revised
-from everstep.trainer.model.stage_record import of_checkpoint, stage_of
+from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.model.own_loop.resume_invariants import MEGATRON, VOCABULARY, softmax_rows
+from everstep.trainer.model.own_loop.revisions import revised
+from everstep.trainer.model.own_loop.stage_record import of_checkpoint, stage_of
 from everstep.trainer.weights.bridge import bridged_config
 from everstep.trainer.weights.find_checkpoint import CONFIG, FoundCheckpoint
 from everstep.trainer.weights.hf_config import hf_config

@@ -17,9 +17,9 @@ import torch.distributed as dist
 
 from benchmarks.lib.common import BenchmarkError
 from benchmarks.lib.loopback.servers import TOKEN, Server
-from everstep.trainer.megatron_loop.signed_store import SignedStore
-from everstep.trainer.megatron_loop.votes import Node, Result, Votes
-from everstep.trainer.megatron_loop.worlds import LOOPBACK
+from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.megatron_loop.rank.worlds import LOOPBACK
+from everstep.trainer.megatron_loop.votes.votes import Node, Result, Votes
 
 TIMEOUT = timedelta(minutes=3)
 NEWS = bytes(150)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from everstep.elastic.controller import journal_entries
+from everstep.elastic.planning.own_loop.expert_moves import moved_atoms
 from everstep.elastic.planning.own_loop.recut_traffic import recut_elements
-from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import AtomSizes

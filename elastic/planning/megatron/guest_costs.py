@@ -15,7 +15,7 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import MegatronModel, load_of
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.layout.padding import Sizes, padded
+from everstep.ntp.padded.padding import Sizes, padded
 
 SENT_GRADIENT_BYTES = 4
 """The bytes per gradient element that a guest sends. Gradients travel in float32."""

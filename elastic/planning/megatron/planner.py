@@ -45,7 +45,7 @@ from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.geometry import ParallelLayout
-from everstep.ntp.reshard.plan import ReshardPlan
+from everstep.ntp.layout.reshard_plan import ReshardPlan
 
 Holders = tuple[tuple[int, ...], ...]
 """The nodes that hold each rank's shard of a snapshot."""

@@ -22,13 +22,13 @@ from everstep.elastic.planning.job_shape import ElementBytes, JobShape, preferre
 from everstep.elastic.planning.memory import fullest_stage
 from everstep.elastic.planning.own_loop.batch_split import apportion
 from everstep.elastic.planning.own_loop.ep_group_pace import by_group, by_replica
+from everstep.elastic.planning.own_loop.expert_moves import moved_atoms
 from everstep.elastic.planning.own_loop.planner import gain_of_consolidation, plan_generation
 from everstep.elastic.planning.own_loop.recoverable_state import find_state
 from everstep.elastic.planning.own_loop.recut_traffic import recut_transfers
 from everstep.elastic.planning.own_loop.throughput import throughput_model
 from everstep.elastic.planning.pace import slot_work
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.kept_gradients import count
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan
@@ -40,7 +40,7 @@ from everstep.ntp.layout.atoms import AtomSizes
 from everstep.ntp.layout.geometry import ReplicaLayout, ShardMap, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.micro_batches import in_flight, micro_batch_sizes, most_in_flight
-from everstep.ntp.reshard.plan import Move
+from everstep.ntp.layout.reshard_plan import Move
 
 
 @dataclass(frozen=True, slots=True)

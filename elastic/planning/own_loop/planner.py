@@ -43,6 +43,7 @@ from everstep.elastic.planning.memory import plan_warning, whole_problem
 from everstep.elastic.planning.own_loop.batch_split import split_batch, split_reason, step_of
 from everstep.elastic.planning.own_loop.consolidation import consolidate
 from everstep.elastic.planning.own_loop.ep_group_pace import by_group, group_costs
+from everstep.elastic.planning.own_loop.expert_moves import lost_experts
 from everstep.elastic.planning.own_loop.kept_gradients import plan_kept_gradients
 from everstep.elastic.planning.own_loop.plan_choice import choose
 from everstep.elastic.planning.own_loop.recoverable_state import (
@@ -73,14 +74,13 @@ from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle
 from everstep.elastic.planning.shard_holders import choose_holders
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
-from everstep.elastic.protocol.expert_moves import lost_experts
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.geometry import (
     ParallelLayout,
 )
-from everstep.ntp.reshard.plan import ReshardPlan
-from everstep.ntp.reshard.senders import NoHolder
+from everstep.ntp.layout.reshard_plan import ReshardPlan
+from everstep.ntp.layout.senders import NoHolder
 
 
 class OwnLoopPlanner(Planner):

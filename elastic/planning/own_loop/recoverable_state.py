@@ -25,8 +25,8 @@ from operator import itemgetter
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId
+from everstep.elastic.planning.own_loop.expert_moves import lost_experts
 from everstep.elastic.planning.situation import Answers, Situation
-from everstep.elastic.protocol.expert_moves import lost_experts
 from everstep.elastic.protocol.messages import Quiesced
 from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.plan_history import newest_return
@@ -35,7 +35,7 @@ from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range, subtract
-from everstep.ntp.reshard.senders import atoms_name
+from everstep.ntp.layout.senders import atoms_name
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
 """The transfers of shards between workers when the layout changes. Pure.
 
-`ntp.reshard.plan` works on TP ranks. This module adds the workers, some of which are lost, change
-position, or leave. The workers in the new plan send the state, and if they do not hold all of it,
-any survivor may send. If the state comes from a checkpoint, the first replica of the new layout
-reads it and sends it to the others (`moves_from_first`).
+`ntp.layout.reshard_plan` works on TP ranks. This module adds the workers, some of which are lost,
+change position, or leave. The workers in the new plan send the state, and if they do not hold all
+of it, any survivor may send. If the state comes from a checkpoint, the first replica of the new
+layout reads it and sends it to the others (`moves_from_first`).
 
 A leaving worker takes part only to send its shards (as a *donor*), while another worker may fill
 its position in the same plan. So the donor is listed in a position that no other worker can have
@@ -24,8 +24,8 @@ from everstep.ntp.layout.atoms import total_sizes
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import common, subtract
-from everstep.ntp.reshard.plan import Move, ReshardPlan, ReshardPlanner, move_order, owned_by
-from everstep.ntp.reshard.senders import Living, NoHolder
+from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner, move_order, owned_by
+from everstep.ntp.layout.senders import Living, NoHolder
 
 
 def plan_moves(

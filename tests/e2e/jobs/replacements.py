@@ -2,7 +2,7 @@
 
 import threading
 
-from everstep.elastic.worker.machine import WorkerMachine
+from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.trainer.own_loop.step.loop import StepLoop
 
 WAIT_SECONDS = 60

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 from soak import FAILURES, JOBS, WARM_UP_FAILURES, check_flat, descriptors_and_threads, usage
 
-from everstep.elastic.worker.runtime import Worker
+from everstep.elastic.worker.own_loop.runtime import Worker
 from tests.e2e.jobs.launcher import SHORT_QUARANTINE, run_job, shape
 from tests.e2e.jobs.replacements import wait_for_replacements
 

@@ -16,10 +16,10 @@ from megatron.core.dist_checkpointing.strategies import filesystem_async
 from megatron.core.models.gpt import GPTModel
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 
-from everstep.ntp.model.latent import whole_linear
+from everstep.ntp.uneven.model.latent import whole_linear
 from everstep.trainer.config.file import load
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 
 job, source, target = sys.argv[1:]
 Path(target).mkdir()

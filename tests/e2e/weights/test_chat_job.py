@@ -11,7 +11,7 @@ from everstep.trainer.config.file import load
 from everstep.trainer.data.builder.data_set import build_set
 from everstep.trainer.data.builder.part import Rules
 from everstep.trainer.weights import commands
-from everstep.trainer.weights.initial import check_tokenizer
+from everstep.trainer.weights.own_loop.initial import check_tokenizer
 from tests import chat
 
 transformers = pytest.importorskip("transformers")

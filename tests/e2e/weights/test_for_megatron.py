@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.model.measure import measure
+from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.model.torch_records import read_records
 from everstep.trainer.weights.torch_dist import FLAGS, write_torch_dist
 

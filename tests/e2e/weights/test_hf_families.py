@@ -13,12 +13,12 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.overrides import TorchFunctionMode
 
-from everstep.ntp.model.measure import measure
+from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.families import table
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import model_of
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 from everstep.trainer.weights.hf_config import hf_config
 from everstep.trainer.weights.hf_export import write_hf

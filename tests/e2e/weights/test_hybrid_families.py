@@ -7,12 +7,12 @@ import torch
 from safetensors.torch import save_file
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.model.measure import measure
+from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import settings_of
-from everstep.trainer.model.metadata import inspect_model
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.metadata import inspect_model
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace
 from tests.e2e.jobs.checks import check_like_calm

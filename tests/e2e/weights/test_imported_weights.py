@@ -8,16 +8,16 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from everstep.ntp.layout.model_metadata import EMBEDDING, ModelRefused
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import EXACT, measure, whole_slot
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.measure import EXACT, measure, whole_slot
 from everstep.trainer.config.file import load
 from everstep.trainer.data.builder.data_set import build_set
 from everstep.trainer.data.builder.part import Rules
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights import commands
-from everstep.trainer.weights.initial import check_tokenizer, open_initial
+from everstep.trainer.weights.own_loop.initial import check_tokenizer, open_initial
 from everstep.trainer.weights.sample import whole_model
 from tests import chat
 from tests.e2e.jobs.forked import run_everstep

@@ -8,13 +8,13 @@ import torch
 
 from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.measure import measure
-from everstep.ntp.model.pipeline import ForwardBackward
+from everstep.ntp.uneven.model.measure import measure
+from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from everstep.trainer.config.file import load
-from everstep.trainer.data.replica_batch import ReplicaBatch
-from everstep.trainer.data.sample import Packed
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
+from everstep.trainer.data.own_loop.sample import Packed
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace
 from tests.e2e.weights.small_models import FAMILIES, SIZES

@@ -1,6 +1,6 @@
 """Uneven shards of biases must not misalign the weights that follow them in a flat buffer."""
 
-from everstep.ntp.model import local_shards
+from everstep.ntp.uneven.model import local_shards
 from everstep.trainer.own_loop.step import worker_life
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import shape

@@ -26,18 +26,18 @@ from harness import SETTINGS, TIMEOUT_SECONDS, GpuCluster, Mismatch, Rank, RankF
 
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.wire.client import MessageConnection
-from everstep.elastic.worker.events import Order
-from everstep.elastic.worker.runtime import Worker
-from everstep.elastic.worker.stack_snapshot import FlightRecorder, stack_snapshot
+from everstep.elastic.worker.own_loop.events import Order
+from everstep.elastic.worker.own_loop.runtime import Worker
+from everstep.elastic.worker.own_loop.stack_snapshot import FlightRecorder, stack_snapshot
 from everstep.health.events import DeviceId
-from everstep.ntp.comm import communicator, exchange, nccl, process_groups
-from everstep.ntp.comm.collective_log import Milestone
-from everstep.ntp.comm.communicator import GroupAborted
-from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
-from everstep.ntp.comm.send_recv import Message
-from everstep.ntp.comm.sentinel_exchange import SentinelExchange
-from everstep.ntp.comm.stable_group import StableGroup
+from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+from everstep.ntp.uneven.comm import communicator, exchange, nccl, process_groups
+from everstep.ntp.uneven.comm.collective_log import Milestone
+from everstep.ntp.uneven.comm.communicator import GroupAborted
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
+from everstep.ntp.uneven.comm.stable_group import StableGroup
 from tests.e2e.jobs.launcher import wait_until_gone
 from tests.emulator.nccl.links import Links
 
@@ -373,7 +373,7 @@ def without_eager_connection() -> Iterator[None]:
 
 
 def observed_none(self: StableGroup, work: Any) -> Any:
-    from everstep.ntp.comm.stable_group import _ObservedWork
+    from everstep.ntp.uneven.comm.stable_group import _ObservedWork
 
     return _ObservedWork(work, self)
 

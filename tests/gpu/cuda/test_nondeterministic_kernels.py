@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 
-from everstep.ntp.model.attention import CausalAttention
+from everstep.ntp.uneven.model.attention import CausalAttention
 from tests.e2e.jobs.launcher import run_job, shape
 from tests.e2e.jobs.test_anomalies import BAD_DATA, check_anomalies, wrong
 from tests.emulator.environment import emulated_gpus

@@ -4,8 +4,8 @@ import pytest
 from story import members_of, story, story_rank
 from test_training_equivalence import check_like, configuration, run_story
 
-from everstep.ntp.comm.pipeline_link import Neighbours
-from everstep.ntp.model.pipeline import ForwardBackward
+from everstep.ntp.uneven.comm.pipeline_link import Neighbours
+from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from tests.e2e.jobs.launcher import shape
 from tests.gpu.cuda.jobs import check_survives, kill
 

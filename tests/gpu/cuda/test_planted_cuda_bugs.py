@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 import torch
 
-from everstep.elastic.worker.runtime import Worker
-from everstep.ntp.sync import grad_sync
+from everstep.elastic.worker.own_loop.runtime import Worker
+from everstep.ntp.uneven.sync import grad_sync
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.environment import EmulatorReported
 from tests.gpu.cuda.jobs import run_on_gpus

@@ -3,12 +3,12 @@
 import pytest
 import torch
 
-from everstep.ntp.model.measure import FakeGroup
-from everstep.ntp.model.pipeline import MicroBatch
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
-from everstep.trainer.script.passes import ScriptPasses
-from everstep.trainer.script.samples import Sample
+from everstep.ntp.uneven.model.measure import FakeGroup
+from everstep.ntp.uneven.model.pipeline import MicroBatch
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
+from everstep.trainer.script.own_loop.passes import ScriptPasses
+from everstep.trainer.script.own_loop.samples import Sample
 from tests.e2e.jobs.launcher import SMALL_JOB
 from tests.e2e.scripts.test_user_code import check_halted, run_with
 from tests.emulator.environment import emulated_gpus

@@ -16,7 +16,7 @@ from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.communicators import keeper
-from everstep.trainer.megatron_loop.worlds import serve_store
+from everstep.trainer.megatron_loop.rank.worlds import serve_store
 
 HOST, TOKEN = "127.0.0.1", "token"
 GROUPS = {}

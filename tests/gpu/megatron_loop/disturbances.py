@@ -36,7 +36,7 @@ def lose_memory_with_workers(*nodes):
 
 def wait_for_growth(step):
     """A job that lacks replicas waits before `step` until it is asked to pause for more."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     begin, receive, received = Steps.step_begins, Steps.receive, threading.Condition()
 
@@ -57,7 +57,7 @@ def wait_for_growth(step):
 
 def signal_the_job(step, number):
     """Before `step`, all processes get a signal, as from Slurm. The ranks wait for its effect."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     begin, receive, received = Steps.step_begins, Steps.receive, threading.Condition()
 
@@ -99,7 +99,7 @@ def corrupt_shards(node, rank):
 
 def spoil_while_training(*files):
     """The files hold no Python any more, once the job has begun to train."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     begin = Steps.training_begins
 
@@ -127,7 +127,7 @@ def cut_checkpoint(iteration):
 def wait_for_updates(step):
     """From `step` on the ranks take a step only to pause for an update, or to try it, until a file
     `go` exists. A job that has had an update does not wait."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
     from tests.e2e.torchrun.jobs import until
 
     begin = Steps.step_begins

@@ -29,7 +29,7 @@ def run_with_guests(folder, *flags, settings=(), patches=(), **options):
 
 def shorten_messages():
     """A patch: as in a large model, two ranks need several messages, in the right order."""
-    from everstep.ntp.sync import guest_link
+    from everstep.ntp.padded import guest_link
 
     guest_link.MESSAGE_ELEMENTS = 2000
 
@@ -60,8 +60,8 @@ def check_like_stock(job, stock, *, tolerance=1e-5, stages=1):
 
 def record_weights(folder):
     """A patch: in generations with guests, each rank writes down the weights of each step."""
-    from everstep.trainer.megatron_loop.guest import GuestRank
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
 
     def write(rank, model):
         assignment, step = rank._assignment, rank._watch.step

@@ -91,7 +91,7 @@ def run_job(
 
 def record_ranks(folder):
     """A patch: each rank whose script ends writes its results to `folder`/ranks-GENERATION."""
-    from everstep.trainer.megatron_loop import generation, steps
+    from everstep.trainer.megatron_loop.rank import generation, steps
 
     recorders, begin, end = [], steps.Steps.__init__, generation._exit_as_python_does
 

@@ -44,7 +44,7 @@ def test_a_save_that_a_failure_cuts_short_is_made_again(stock, tmp_path):
 
 def obstruct_writers():
     """A patch. None reaches the writer processes, so directories are in the way of their files."""
-    from everstep.trainer.megatron_loop.saves import Saves
+    from everstep.trainer.megatron_loop.checkpoints.saves import Saves
 
     begin = Saves.begin
 

@@ -104,7 +104,7 @@ def test_a_job_shrinks_grows_and_moves_to_torchrun_with_each_sample_once(tmp_pat
 def forget_abandoned_samples():
     """A patch: new ranks delete the records of the steps that they will do again."""
     from everstep.trainer.megatron_loop.adapter.snapshots.state import counters
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     built = Steps.model_built
 

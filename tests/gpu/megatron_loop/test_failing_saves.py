@@ -21,7 +21,7 @@ NO_EARLY_RETRY = ["checkpoint.timeout_seconds=100000"]
 
 def fail_writes(*failures, times=1):
     """A patch. Each of `failures` is a rank, and a pattern of the paths that find the disk full."""
-    from everstep.trainer.megatron_loop import rank
+    from everstep.trainer.megatron_loop.rank import rank
 
     run_script = rank._run_script
 
@@ -127,9 +127,9 @@ def test_a_recipe_of_bridge_survives_failed_saves(stock, tmp_path):
 
 def delay_outside_steps(seconds):
     """A patch: rank 1 takes so long for the logging of iteration 5, and again for its save."""
-    from everstep.trainer.megatron_loop import rank
     from everstep.trainer.megatron_loop.adapter.names import Name
     from everstep.trainer.megatron_loop.adapter.wrapping import around
+    from everstep.trainer.megatron_loop.rank import rank
 
     run_script = rank._run_script
 

@@ -73,7 +73,7 @@ def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(stoc
 def spoil_second_runs():
     """A patch: a kept process ruins its context in the first attempt, and hangs in the second."""
     from everstep.elastic.worker.restarts import Restarts
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     built, begin_phase, runs = Steps.model_built, Restarts._begin_phase, []
 

@@ -38,7 +38,7 @@ def with_gpus_of(total):
 def record_guest_peaks(folder):
     import torch
 
-    from everstep.trainer.megatron_loop.guest import GuestRank
+    from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
 
     compute = GuestRank._compute
 

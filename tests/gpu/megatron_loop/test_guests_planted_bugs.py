@@ -22,7 +22,7 @@ JOB = f"""{FLAGS} {SHARDED} --tensor-model-parallel-size 2 --sequence-parallel -
 
 def _instead_of_adding(add):
     """`add(plain)` takes the place of adding the guest's gradients."""
-    from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
+    from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestExchange
 
     begin = GuestExchange.training_begins
 
@@ -79,7 +79,7 @@ def left_out_for_layer_norms():
 
 def stale_parameter():
     """The guest keeps one block of weights as it was in its first step."""
-    from everstep.ntp.sync.guest_link import OneByOne
+    from everstep.ntp.padded.guest_link import OneByOne
 
     receive = OneByOne.receive
 

@@ -20,7 +20,7 @@ class Mixer(torch.nn.Identity):
 
 
 def add_a_module():
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     built = Steps.model_built
 
@@ -32,7 +32,7 @@ def add_a_module():
 
 
 def lack_memory_for_buffers():
-    from everstep.ntp.sync.guest_link import AllAtOnce
+    from everstep.ntp.padded.guest_link import AllAtOnce
 
     def allocate(*_):
         raise torch.OutOfMemoryError("CUDA out of memory")

@@ -94,7 +94,7 @@ def delay_a_read(seconds):
     """A patch: the loader of rank 1 takes so long for a microbatch of step 4, the first time."""
     from pathlib import Path
 
-    from everstep.trainer.megatron_loop.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import Watch
 
     install = Watch.attach
 
@@ -213,7 +213,7 @@ def slow_down_exactly():
 
     The CPU time of such tiny kernels varies by a third, and the fault's own sleeps would triple it.
     """
-    from everstep.trainer.megatron_loop.faults import RankFaults
+    from everstep.trainer.megatron_loop.watch.faults import RankFaults
 
     factor = 1.0
 

@@ -24,7 +24,7 @@ def spike(step, replica, **args):
 
 def scale_outputs(factors):
     """A patch: all GPUs scale the model's output in some steps, which mimics bad batches."""
-    from everstep.trainer.megatron_loop.faults import RankFaults
+    from everstep.trainer.megatron_loop.watch.faults import RankFaults
 
     def output_factor(self, step):
         is_last = self._assignment.place.stage == self._assignment.plan.stages - 1

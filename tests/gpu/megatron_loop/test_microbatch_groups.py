@@ -16,7 +16,7 @@ OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 
 def record_schedules(folder):
     """A patch: ranks write down the microbatches and the group of each schedule that they run."""
-    from everstep.trainer.megatron_loop.generation import Generation
+    from everstep.trainer.megatron_loop.rank.generation import Generation
 
     activate = Generation.activate
 

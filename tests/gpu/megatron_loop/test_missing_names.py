@@ -10,7 +10,7 @@ from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 def remove_names(but_in=None):
     """A patch: Megatron lacks a name each for MIMO, snapshots and reduced TP in the ranks."""
-    from everstep.trainer.megatron_loop.rank import Rank
+    from everstep.trainer.megatron_loop.rank.rank import Rank
 
     run = Rank.run
 

@@ -22,7 +22,7 @@ def break_gpus(folder, faults):
 
     `faults` has, for each step, the rank whose GPU then breaks, the direction and the factor.
     """
-    from everstep.trainer.megatron_loop.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import Watch
 
     def spoil(watch, _module, inputs):
         assignment = watch._assignment

@@ -18,7 +18,7 @@ ENGINE = {"transformer_engine": True}
 
 def note_variables(folder):
     """A patch: each rank writes where torchrun's variables say that it is."""
-    from everstep.trainer.megatron_loop import variables
+    from everstep.trainer.megatron_loop.base import variables
 
     set_variables = variables.set_variables
 

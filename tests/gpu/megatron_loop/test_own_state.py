@@ -37,7 +37,7 @@ def test_an_added_entry_is_restored_around_transformer_engines_adam(stock, tmp_p
 
 def load_only_once():
     """A planted bug: what the script overwrites after the restore stays overwritten."""
-    from everstep.trainer.megatron_loop.resume import Resume
+    from everstep.trainer.megatron_loop.snapshots.resume import Resume
 
     Resume._repair = lambda *_: None
 

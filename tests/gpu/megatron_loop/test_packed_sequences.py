@@ -80,7 +80,7 @@ def test_megatron_0_19_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
 
 def multiply_attention(times):
     """A patch: rank 1 has so many times the work in attention, as with longer conversations."""
-    from everstep.trainer.megatron_loop.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import Watch
 
     time_model = Watch.time_model
 

@@ -86,7 +86,7 @@ def test_the_next_phase_begins_with_the_first_sample_of_its_blend(tmp_path):
 
 def fail_after_the_last_save():
     """A patch: the first ranks fail once they have reported their checkpoint, but not their end."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     leave = Steps.leave
 

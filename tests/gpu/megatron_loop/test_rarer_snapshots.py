@@ -20,7 +20,7 @@ def limit_host_memory(snapshots, when_shrunk=0):
     """A patch: node 0 finds memory for this many snapshots, including those that exist."""
     from everstep.elastic.snapshots import host_memory
     from everstep.elastic.snapshots.allocated import allocated
-    from everstep.trainer.megatron_loop.snapshot_memory import SnapshotMemory
+    from everstep.trainer.megatron_loop.snapshots.snapshot_memory import SnapshotMemory
 
     def exchange(memory, size, plain=SnapshotMemory._exchange_sizes):
         plain(memory, size)
@@ -40,7 +40,7 @@ def slow_down_copies():
     """A patch: the GPU of rank 1 waits long for the copy of each snapshot."""
     import torch
 
-    from everstep.trainer.megatron_loop.snapshots import Snapshots
+    from everstep.trainer.megatron_loop.snapshots.snapshots import Snapshots
 
     def wait(snapshots, plain=Snapshots.before_update):
         if snapshots._launched is not None and os.environ["RANK"] == "1":
@@ -95,7 +95,7 @@ def test_a_job_does_without_snapshots_only_while_it_is_too_small_for_them(tmp_pa
 
 def run_out_of_memory_at_pause():
     """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
-    from everstep.trainer.megatron_loop.steps import PAUSE, Steps
+    from everstep.trainer.megatron_loop.rank.steps import PAUSE, Steps
 
     def count(steps, plain=Steps._count_vote):
         if PAUSE in (agreed := plain(steps)):

@@ -54,7 +54,7 @@ def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
 
 def spoil_the_data():
     """A patch: whoever has rank 1 computes NaN in step 3."""
-    from everstep.trainer.megatron_loop.faults import RankFaults
+    from everstep.trainer.megatron_loop.watch.faults import RankFaults
 
     RankFaults.is_idle = False
     RankFaults.output_factor = lambda self, step: float(

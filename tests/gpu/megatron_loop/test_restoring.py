@@ -37,7 +37,7 @@ def bytes_read(job):
 def allocate_only_after_an_update():
     """A patch: a rank gets no buffer until it has finished a step, or has left its plan."""
     from everstep.elastic.snapshots.client import SnapshotWriter
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     trained = set()
 
@@ -54,7 +54,7 @@ def allocate_only_after_an_update():
 
 def begin_steps_after_copies():
     """A patch for steps that are much shorter than the transfer of their snapshot."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     def beginning(steps, step, plain=Steps.step_begins):
         steps.commit_pending()
@@ -64,7 +64,7 @@ def begin_steps_after_copies():
 
 
 def kill_in_the_first_recovered_step():
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     def updating(steps, plain=Steps.update_begins):
         if (steps._assignment.plan.generation, steps._assignment.rank) == (2, 1):

@@ -33,7 +33,7 @@ def rollback(folder, words):
 
 def wait_for_request(step):
     """A patch: the job's first ranks begin `step` only once they are asked to pause."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     begin = Steps.step_begins
 

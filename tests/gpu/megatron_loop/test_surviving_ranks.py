@@ -31,7 +31,7 @@ def note_processes():
     """A patch: as each step begins, the ranks write down what their processes hold."""
     import torch
 
-    from everstep.trainer.megatron_loop.watch import Watch
+    from everstep.trainer.megatron_loop.watch.watch import Watch
 
     profile = Watch.profile
 
@@ -74,8 +74,8 @@ def spoil(step):
     The other rank hears of no failure before it has finished the step. The agent lists its shards.
     """
     from everstep.elastic.snapshots.held_shards import HeldShards
-    from everstep.trainer.megatron_loop.soundness import Soundness
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.votes.soundness import Soundness
 
     begin, vouch, add = Steps.step_begins, Soundness._vouch, HeldShards.add
 
@@ -173,8 +173,8 @@ def test_ranks_stay_in_a_rollback_to_a_checkpoint(stock, tmp_path):
 
 def silence_store(step):
     """A patch: at the end of `step`, the first TCPStore stops answering, as on a lost host."""
-    from everstep.trainer.megatron_loop import worlds
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank import worlds
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     end, serve = Steps.step_ends, worlds.serve_store
 
@@ -233,7 +233,7 @@ def test_ranks_stay_when_the_job_is_scaled_up_and_down(stock, tmp_path):
 
 def wait_for_pause(step):
     """A patch: the first plan's ranks wait before `step` until they are asked to pause."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     begin = Steps.step_begins
 

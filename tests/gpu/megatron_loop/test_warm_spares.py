@@ -22,7 +22,7 @@ STAGES = "--pipeline-model-parallel-size 3 --num-layers 3"
 
 def wait_before_step_4(has_happened):
     """A patch: the ranks wait until `has_happened` is true of the journal's text."""
-    from everstep.trainer.megatron_loop.steps import Steps
+    from everstep.trainer.megatron_loop.rank.steps import Steps
 
     begin = Steps.step_begins
 
@@ -97,7 +97,7 @@ def test_a_spare_warms_up_although_nothing_is_preloaded(stock, tmp_path):
 
 
 def preload_nothing_in_spare():
-    from everstep.trainer.megatron_loop.standby import Standby
+    from everstep.trainer.megatron_loop.worker.standby import Standby
 
     preload = Standby._preload
     Standby._preload = lambda standby: standby.spec.member.device.index < 3 and preload(standby)
@@ -181,7 +181,7 @@ def test_a_recovery_does_not_wait_for_a_warm_up(stock, tmp_path, monkeypatch):
 
 
 def wait_for_start_of_warm_up():
-    from everstep.trainer.megatron_loop.rank import Rank
+    from everstep.trainer.megatron_loop.rank.rank import Rank
 
     warm_up, mark = Rank.warm_up, Path("warming")
 

@@ -27,7 +27,7 @@ def count_no_microbatches():
 
 
 def added_after_the_scripts_mask():
-    from everstep.trainer.megatron_loop.guest_exchange import GuestExchange
+    from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestExchange
 
     add, end = GuestExchange.gradients_reduced, GuestExchange.passes_ended
     GuestExchange.gradients_reduced = lambda _: None

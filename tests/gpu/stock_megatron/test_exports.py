@@ -9,10 +9,10 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from everstep.ntp.model.measure import measure
+from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.torch_dist import FLAGS, Megatron, write_torch_dist
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS

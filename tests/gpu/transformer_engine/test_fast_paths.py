@@ -132,7 +132,7 @@ def test_fp8_weights_are_cast_once_in_each_run_and_a_nan_is_traced_to_its_gpu(tm
 
 
 def trace_of_a_healthy_rank(job):
-    from everstep.ntp.comm.partial_sums import PartialSums
+    from everstep.ntp.uneven.comm.partial_sums import PartialSums
 
     def gather(gathered, own, group):
         """As StableGroup does."""

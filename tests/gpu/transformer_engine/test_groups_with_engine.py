@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from everstep.elastic.worker.events import Order
-from everstep.elastic.worker.runtime import Worker
+from everstep.elastic.worker.own_loop.events import Order
+from everstep.elastic.worker.own_loop.runtime import Worker
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.forking import call
@@ -76,7 +76,7 @@ def test_gradient_accumulation_fusion_needs_no_apex():
 
 
 def check_amax_group(job):
-    from everstep.trainer.script.whole_model import alone
+    from everstep.trainer.script.own_loop.whole_model import alone
 
     model = first_rank(*job)
     group = model.slot.group

@@ -26,11 +26,11 @@ from everstep.ntp.layout.geometry import (
     full_layout,
     with_active,
 )
+from everstep.ntp.layout.reshard_plan import ReshardPlan
 from everstep.ntp.layout.roles import Holders
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.local_shards import BufferPlacement, LocalShards
-from everstep.ntp.model.megatron_cpu import prepare
-from everstep.ntp.reshard.plan import ReshardPlan
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.local_shards import BufferPlacement, LocalShards
+from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.trainer.own_loop.step.optim import AdamSettings, Optimizer
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

@@ -13,25 +13,25 @@ from unittest.mock import Mock
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
-import everstep.ntp.model.layers
-import everstep.ntp.reshard.run
-import everstep.ntp.sync.bucket_sync
-import everstep.ntp.sync.bundles
+import everstep.ntp.uneven.model.layers
+import everstep.ntp.uneven.reshard.run
+import everstep.ntp.uneven.sync.bucket_sync
+import everstep.ntp.uneven.sync.bundles
 import everstep.trainer.own_loop.step.data_parallel
 import everstep.trainer.own_loop.step.layout_switch
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.comm import tags
-from everstep.ntp.comm.pipeline_link import Neighbours, Pair
-from everstep.ntp.comm.send_recv import Message
-from everstep.ntp.comm.sentinel_exchange import SentinelExchange
+from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model.experts import ExpertShard
-from everstep.ntp.model.local_shards import common_views
-from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
-from everstep.ntp.sync.bucket_sync import BucketSync
-from everstep.ntp.sync.bundles import Bundle
-from everstep.ntp.sync.ddp import DdpBucket
-from everstep.ntp.sync.grad_sync import GradientSync
+from everstep.ntp.uneven.comm import tags
+from everstep.ntp.uneven.comm.pipeline_link import Neighbours, Pair
+from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
+from everstep.ntp.uneven.model.experts import ExpertShard
+from everstep.ntp.uneven.model.local_shards import common_views
+from everstep.ntp.uneven.model.pipeline import ForwardBackward, MicroBatch
+from everstep.ntp.uneven.sync.bucket_sync import BucketSync
+from everstep.ntp.uneven.sync.bundles import Bundle
+from everstep.ntp.uneven.sync.ddp import DdpBucket
+from everstep.ntp.uneven.sync.grad_sync import GradientSync
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.layout_switch import LayoutSwitch
 from everstep.trainer.own_loop.step.shard_state import ShardState
@@ -59,7 +59,7 @@ def _flat(names: tuple[str, ...]) -> None:
     def change(name: str, view: Tensor) -> Tensor:
         return view.as_strided([view.numel()], [1]) if name.endswith(names) else view
 
-    _change_views(change, everstep.ntp.sync.bundles, everstep.ntp.reshard.run)
+    _change_views(change, everstep.ntp.uneven.sync.bundles, everstep.ntp.uneven.reshard.run)
 
 
 def row_parallel_flat_prefix() -> None:
@@ -79,7 +79,7 @@ def group_cut() -> None:
         is_fused = name.endswith(("linear_qkv.weight", "linear_qkv.bias"))
         return view[:, : view.shape[1] // 2] if is_fused else view
 
-    _change_views(change, everstep.ntp.reshard.run)
+    _change_views(change, everstep.ntp.uneven.reshard.run)
 
 
 def vocabulary_shifted() -> None:
@@ -92,8 +92,8 @@ def vocabulary_shifted() -> None:
             part.copy_(part.roll(1))
         return rows
 
-    original = everstep.ntp.model.layers.local_numbers
-    everstep.ntp.model.layers.local_numbers = local_rows
+    original = everstep.ntp.uneven.model.layers.local_numbers
+    everstep.ntp.uneven.model.layers.local_numbers = local_rows
 
 
 def seeded_per_rank() -> None:
@@ -166,7 +166,7 @@ def added_before_arrival() -> None:
             late()
             super().send()
 
-    everstep.ntp.sync.bucket_sync.SentinelExchange = Hasty  # type: ignore[misc]
+    everstep.ntp.uneven.sync.bucket_sync.SentinelExchange = Hasty  # type: ignore[misc]
 
 
 def returned_to_another() -> None:
@@ -182,7 +182,7 @@ def returned_to_another() -> None:
                     sends[i] = replace(sends[i], peer=peer)
         return SentinelExchange(group, sends, receives, tag)
 
-    everstep.ntp.sync.bucket_sync.SentinelExchange = swapped  # type: ignore[misc, assignment]
+    everstep.ntp.uneven.sync.bucket_sync.SentinelExchange = swapped  # type: ignore[misc, assignment]
 
 
 def sent_after_one_pass() -> None:
@@ -295,7 +295,7 @@ def only_fast_paths() -> None:
     layers._grad_accum_fusion_available = True
     layers.fused_weight_gradient_mlp_cuda = Mock(wgrad_gemm_accum_fp32=kernels[0])
     functional.grouped_mm = kernels[1]
-    everstep.ntp.model.layers.VocabularyCrossEntropy = None
+    everstep.ntp.uneven.model.layers.VocabularyCrossEntropy = None
     apply = Training.apply
 
     def applied(*arguments: Any) -> None:
@@ -348,7 +348,7 @@ def only_grouped_kernels() -> None:
 
 def positions_from_zero() -> None:
     """Each replica of a context group rotates its positions as if they were the first ones."""
-    everstep.ntp.model.layers.rotate_own_positions = lambda model, slot: None
+    everstep.ntp.uneven.model.layers.rotate_own_positions = lambda model, slot: None
 
 
 def plant(trap: str | None) -> None:

@@ -17,7 +17,7 @@ import torch
 from harness import Cluster, Rank
 from story import Chapter, Line, Turn, story_of, story_rank
 
-from everstep.elastic.worker.runtime import Worker
+from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.layout.groups import Coordinate, GroupAxis
 from everstep.trainer.config.run import RunConfig
 

@@ -31,11 +31,11 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.heartbeat import HeartbeatSender
-from everstep.elastic.worker.runtime import StepAborted, Worker
+from everstep.elastic.worker.own_loop.runtime import StepAborted, Worker
 from everstep.health.events import DeviceId
-from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model.pipeline import ForwardBackward
+from everstep.ntp.uneven.comm.process_groups import is_connection_error
+from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.own_loop.step.garbage import manual_collection

@@ -10,10 +10,10 @@ import pytest
 import torch
 from harness import TIMEOUT_SECONDS, Cluster, Rank
 
-from everstep.ntp.comm.acked_exchange import AckedExchange
-from everstep.ntp.comm.process_groups import is_connection_error
-from everstep.ntp.comm.send_recv import Message
+from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec
+from everstep.ntp.uneven.comm.acked_exchange import AckedExchange
+from everstep.ntp.uneven.comm.process_groups import is_connection_error
 
 TAG, READY_TAG = 1, 2
 BYTES = 64 << 20

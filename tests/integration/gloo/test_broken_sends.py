@@ -8,11 +8,11 @@ import torch
 import torch.distributed as dist
 from test_acked_exchange import connect
 
-from everstep.ntp.comm.process_groups import is_connection_error
-from everstep.ntp.layout.guest_routes import Box
-from everstep.ntp.model.local_shards import StateBlock
-from everstep.ntp.reshard.chunks import TransferLimits
-from everstep.ntp.reshard.run import BoxMove, reshard
+from everstep.ntp.layout.boxes import Box
+from everstep.ntp.uneven.comm.process_groups import is_connection_error
+from everstep.ntp.uneven.model.local_shards import StateBlock
+from everstep.ntp.uneven.reshard.chunks import TransferLimits
+from everstep.ntp.uneven.reshard.run import BoxMove, reshard
 
 
 class AbortedAtSend:

@@ -23,7 +23,7 @@ from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import sharded
+from everstep.trainer.model.own_loop.metadata import sharded
 
 STEPS = 20
 AFTER_FIRST, AFTER_LAST = 1e-12, 1e-9

@@ -12,15 +12,15 @@ from families import SIZES, model
 from test_models import job
 from test_models_beside_megatron import megatrons
 
-from everstep.ntp.model import attention, dropout
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import EXACT, whole_slot
-from everstep.ntp.model.sequences import Sequences
-from everstep.ntp.model.slot import Slot
-from everstep.trainer.data.permutation import key_of
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.ntp.uneven.model import attention, dropout
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.measure import EXACT, whole_slot
+from everstep.ntp.uneven.model.sequences import Sequences
+from everstep.ntp.uneven.model.slot import Slot
+from everstep.trainer.data.own_loop.permutation import key_of
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 
 RATES = {"hidden_dropout": 0.2, "attention_dropout": 0.3}
 SAMPLES, LENGTH = 3, 96

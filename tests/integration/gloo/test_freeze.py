@@ -12,11 +12,11 @@ from test_training_equivalence import STEPS, configuration, run_story
 from everstep.elastic.planning.own_loop.forecast import slot_bytes
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import ModelRefused, is_named
-from everstep.ntp.sync.bucket_sync import BucketSync
-from everstep.ntp.sync.ddp import DdpBucket
-from everstep.trainer.model.fit import validated_metadata
+from everstep.ntp.uneven.sync.bucket_sync import BucketSync
+from everstep.ntp.uneven.sync.ddp import DdpBucket
 from everstep.trainer.model.job_shape import element_bytes, job_shape
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.fit import validated_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.step.training import Training
 
 DENSE = configuration(1, 1).model.model_dump(exclude_unset=True)

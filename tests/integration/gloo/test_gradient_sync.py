@@ -38,13 +38,13 @@ from torch import Tensor, nn
 
 from benchmarks.lib.layouts import vacate
 from benchmarks.lib.shapes import tensor_specs
-from everstep.ntp.comm import gloo, sentinel_exchange
-from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders, part_of
-from everstep.ntp.sync.grad_sync import GradientSync
+from everstep.ntp.uneven.comm import gloo, sentinel_exchange
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.uneven.sync.grad_sync import GradientSync
 from everstep.trainer.own_loop.step.data_parallel import connect
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

@@ -18,10 +18,10 @@ from story import Turn, members_of, story, story_of, story_rank
 from test_training_equivalence import check_like
 
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model import attention, layers
-from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
+from everstep.ntp.uneven.model import attention, layers
+from everstep.ntp.uneven.model.pipeline import ForwardBackward, MicroBatch
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.model.metadata import sharded
+from everstep.trainer.model.own_loop.metadata import sharded
 
 FIRST_TOKEN, TOLERANCE, WATCHED = 1, 1e-12, (0, 2, 4)
 RARELY = pytest.mark.chaos

@@ -16,14 +16,14 @@ from typer.testing import CliRunner
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.checkpoint.manifest import GENERAL_FORMAT
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model import measure
+from everstep.ntp.uneven.model import measure
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.inspection import check
 from everstep.trainer.inspection import model as examination
-from everstep.trainer.model.metadata import inspect_model
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.inspection.own_loop import check
+from everstep.trainer.model.own_loop.metadata import inspect_model
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.own_loop.step.initial_weights import own_values
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import ONE_PIECE, run_job

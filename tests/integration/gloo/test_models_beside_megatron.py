@@ -15,14 +15,14 @@ from families import EXPERTS, FAMILIES, LATENT, OTHERS, SIZES, model
 from test_models import job
 
 from everstep.ntp.layout.atoms import Update
-from everstep.ntp.model import attention, latent, megatron_layers
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.definition import GPT_OPTIONS, slot_config
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import EXACT, measure, whole_slot
-from everstep.ntp.model.router import follow_counts
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.ntp.uneven.model import attention, latent, megatron_layers
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.definition import GPT_OPTIONS, slot_config
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.measure import EXACT, measure, whole_slot
+from everstep.ntp.uneven.model.router import follow_counts
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 
 DEEPSEEK = {k: v for k, v in FAMILIES["deepseek_v3"]["megatron"].items() if k not in LATENT}
 MODELS = {

@@ -20,13 +20,13 @@ from harness import SETTINGS, TIMEOUT_SECONDS, Cluster, Rank
 
 from benchmarks.lib.layouts import places
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.ntp.comm import gloo, tags
-from everstep.ntp.comm.communicator import GroupAborted
-from everstep.ntp.comm.gloo import STAR_LIMIT_BYTES
-from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
-from everstep.ntp.comm.stable_group import StableGroup
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import GroupAxis, GroupSpec, groups_of
+from everstep.ntp.uneven.comm import gloo, tags
+from everstep.ntp.uneven.comm.communicator import GroupAborted
+from everstep.ntp.uneven.comm.gloo import STAR_LIMIT_BYTES
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.uneven.comm.stable_group import StableGroup
 
 SMALL = 7
 LARGE = STAR_LIMIT_BYTES // 8

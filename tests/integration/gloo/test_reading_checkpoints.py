@@ -30,11 +30,11 @@ from everstep.elastic.planning.own_loop.planner import plan_generation
 from everstep.elastic.planning.situation import Answers, Situation
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker.trainable import CheckpointUnusable
-from everstep.ntp.comm.process_groups import is_connection_error
+from everstep.elastic.worker.own_loop.trainable import CheckpointUnusable
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model.binding import tensors_of
+from everstep.ntp.uneven.comm.process_groups import is_connection_error
+from everstep.ntp.uneven.model.binding import tensors_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.own_loop.step.shard_state import ShardState

@@ -20,8 +20,8 @@ from benchmarks.lib.shapes import atom_counts, tensor_specs
 from benchmarks.lib.switches import Exchange
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.ntp.reshard.chunks import TransferLimits
-from everstep.ntp.reshard.plan import ReshardPlan
+from everstep.ntp.layout.reshard_plan import ReshardPlan
+from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 

@@ -20,12 +20,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.lib.layouts import plan_reshard, vacate
 from benchmarks.lib.switches import CPU, Exchange
-from everstep.ntp.comm.acked_exchange import AckedExchange
-from everstep.ntp.comm.process_groups import is_connection_error
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, with_active
-from everstep.ntp.reshard.chunks import TransferLimits
-from everstep.ntp.reshard.plan import ReshardPlan
-from everstep.ntp.reshard.senders import NoHolder
+from everstep.ntp.layout.reshard_plan import ReshardPlan
+from everstep.ntp.layout.senders import NoHolder
+from everstep.ntp.uneven.comm.acked_exchange import AckedExchange
+from everstep.ntp.uneven.comm.process_groups import is_connection_error
+from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 CONFIRMATION_BYTES = 1

@@ -13,9 +13,9 @@ from harness import Cluster, Rank
 
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.health.probes.process import is_stopped
-from everstep.ntp.comm.process_groups import ProcessGroups, is_connection_error
-from everstep.ntp.comm.send_recv import Message
-from everstep.ntp.comm.sentinel_exchange import SentinelExchange
+from everstep.ntp.common.send_recv import Message
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
+from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
 
 BIG = 64 * 1024 * 1024
 """Elements of a message that no buffers of a connection hold."""

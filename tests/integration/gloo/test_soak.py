@@ -14,8 +14,8 @@ from soak import DENSE, JOBS, soak, usage
 from story import story, story_rank
 from test_process_groups import LAYOUTS
 
-from everstep.ntp.comm.communicator import GroupAborted
 from everstep.ntp.layout.groups import GroupAxis
+from everstep.ntp.uneven.comm.communicator import GroupAborted
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.step.training import Training
 

@@ -33,11 +33,11 @@ from everstep.ntp.layout.geometry import ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.layout.stages import stage_chunks, stage_specs
-from everstep.ntp.model.definition import ModelNumerics
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.pipeline import ForwardBackward, MicroBatch
-from everstep.ntp.model.slot import Slot
-from everstep.trainer.model.provider import definition_of
+from everstep.ntp.uneven.model.definition import ModelNumerics
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.pipeline import ForwardBackward, MicroBatch
+from everstep.ntp.uneven.model.slot import Slot
+from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
 SEQUENCE = 16

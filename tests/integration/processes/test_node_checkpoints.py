@@ -35,9 +35,9 @@ from everstep.elastic.checkpoint.node_directory import (
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint, complete_checkpoints, sources
 from everstep.elastic.checkpoint.served_files import FileServer, open_served, served_checkpoint
 from everstep.elastic.checkpoint.verify import verify
+from everstep.ntp.layout.boxes import Box
 from everstep.ntp.layout.geometry import full_layout
-from everstep.ntp.layout.guest_routes import Box
-from everstep.trainer.weights.chunk_file import StateChunk, read_chunks
+from everstep.trainer.weights.own_loop.chunk_file import StateChunk, read_chunks
 
 SHAPE = model_shape(layers=1)
 LAYOUT = full_layout(atom_counts(SHAPE), 2, 2)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from benchmarks.lib.layouts import kept_ranges
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.protocol.expert_moves import expert_moves
+from everstep.elastic.planning.own_loop.expert_moves import expert_moves
 from everstep.elastic.protocol.plan import Plan, StateSource
 from everstep.elastic.protocol.shard_moves import ShardMove, shard_moves
 from everstep.elastic.protocol.topology import Member

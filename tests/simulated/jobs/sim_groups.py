@@ -1,4 +1,4 @@
-"""A worker's communicators, as `ntp.comm.process_groups` has them."""
+"""A worker's communicators, as `ntp.uneven.comm.process_groups` has them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from links import Broken, Comm
 from sim_process import Wait
 
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker.events import BuildGroups
+from everstep.elastic.worker.own_loop.events import BuildGroups
 from everstep.ntp.layout.groups import GroupAxis, GroupKey
 
 BUILD_SECONDS = 3.0

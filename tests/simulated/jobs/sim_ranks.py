@@ -1,8 +1,8 @@
 """Simulated workers and ranks of Megatron's own loop, around the real `Restarts` and `Commits`.
 
-`SimSupervisor` does what `trainer.megatron_loop.supervisor` does, and `SimRank` what
-`trainer.megatron_loop.steps` does, in virtual time. As with NCCL, a collective has no timeout: who
-waits for a dead rank gets an error in some jobs, and waits for ever in the others.
+`SimSupervisor` does what `trainer.megatron_loop.worker.supervisor` does, and `SimRank` what
+`trainer.megatron_loop.rank.steps` does, in virtual time. As with NCCL, a collective has no timeout:
+who waits for a dead rank gets an error in some jobs, and waits for ever in the others.
 """
 
 from __future__ import annotations

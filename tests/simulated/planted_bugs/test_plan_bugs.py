@@ -22,8 +22,8 @@ from everstep.elastic.protocol.session import Resume, StepProgress, decide_resum
 from everstep.elastic.protocol.shard_moves import Holding, Recut
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.geometry import SlotRef
-from everstep.ntp.reshard.plan import Move, ReshardPlan, ReshardPlanner
-from everstep.ntp.reshard.senders import Living
+from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner
+from everstep.ntp.layout.senders import Living
 
 
 def test_a_vote_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,9 +17,9 @@ from violations import first_violation
 from everstep.elastic.protocol.messages import Adopt, Quiesce, Quiesced
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.session import Session
-from everstep.elastic.worker import events, machine
-from everstep.elastic.worker.events import Effect, Event, Order, Progress
-from everstep.elastic.worker.machine import WorkerMachine
+from everstep.elastic.worker.own_loop import events, machine
+from everstep.elastic.worker.own_loop.events import Effect, Event, Order, Progress
+from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.trainer.config.script import Form, Script
-from everstep.trainer.megatron_loop import variables
+from everstep.trainer.megatron_loop.base import variables
 
 _PYTHON: Final = re.compile(r"(.*/)?python[\d.]*")
 WRAPPER_SECONDS: Final = 60.0

@@ -34,12 +34,12 @@ from everstep.trainer.launch.own_loop.resume import (
     resume_errors,
 )
 from everstep.trainer.launch.own_loop.run_spec import run_spec
+from everstep.trainer.launch.own_loop.script_job import use_checkout
 from everstep.trainer.launch.own_loop.update_file import OF_THE_LAUNCH, overrides_of
 from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.launch.script_job import use_checkout
-from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.model.revisions import may_differ
-from everstep.trainer.model.stage_record import may_have_other_stages
+from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.model.own_loop.revisions import may_differ
+from everstep.trainer.model.own_loop.stage_record import may_have_other_stages
 
 
 class OwnLoop(Loop[OwnStart]):

@@ -30,7 +30,7 @@ from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import STAGES
 from everstep.health.formatting import counted
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.changes import (
+from everstep.trainer.config.own_loop.changes import (
     DATA,
     DEFERRED,
     change_lines,
@@ -44,11 +44,11 @@ from everstep.trainer.config.changes import (
 )
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at, stages_of, with_ends
-from everstep.trainer.data.identity import fingerprints
-from everstep.trainer.data.samples import open_samples
+from everstep.trainer.data.own_loop.identity import fingerprints
+from everstep.trainer.data.own_loop.samples import open_samples
 from everstep.trainer.launch.own_loop.resume import KEEP_WEIGHTS, OwnStart
 from everstep.trainer.launch.own_loop.stored_text import as_trained
-from everstep.trainer.model.stage_record import StageRecord, of_checkpoint, of_run
+from everstep.trainer.model.own_loop.stage_record import StageRecord, of_checkpoint, of_run
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,9 +41,14 @@ from everstep.trainer.launch.resume import (
     Unreadable,
     earlier_run,
 )
-from everstep.trainer.model.metadata import model_metadata
-from everstep.trainer.model.resume_invariants import LEAVE_OUT, UNPADDED, VOCABULARY, changes_within
-from everstep.trainer.model.revisions import REVISION, refusals, revised
+from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.model.own_loop.resume_invariants import (
+    LEAVE_OUT,
+    UNPADDED,
+    VOCABULARY,
+    changes_within,
+)
+from everstep.trainer.model.own_loop.revisions import REVISION, refusals, revised
 
 MOST_DIFFERENCES: Final = 10
 """The most tensors to list when a checkpoint's tensors differ from the model's."""

@@ -11,22 +11,27 @@ from everstep.elastic.controller.updates import Staging
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.metrics.scalar_log import TOOLS
-from everstep.trainer.config.changes import paths_of
+from everstep.trainer.config.own_loop.changes import paths_of
+from everstep.trainer.config.own_loop.restaging import restaged
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.config.restaging import restaged
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.identity import fingerprints
-from everstep.trainer.data.samples import check_vocabulary, copies_of, open_samples, open_validation
+from everstep.trainer.data.own_loop.identity import fingerprints
+from everstep.trainer.data.own_loop.samples import (
+    check_vocabulary,
+    copies_of,
+    open_samples,
+    open_validation,
+)
 from everstep.trainer.launch.job_code import final_code, keep_code
 from everstep.trainer.launch.own_loop.resume import (
     DRAW,
 )
+from everstep.trainer.launch.own_loop.script_job import tried
 from everstep.trainer.launch.own_loop.stored_text import as_trained
 from everstep.trainer.launch.run_spec import common_spec, for_workers
-from everstep.trainer.launch.script_job import tried
-from everstep.trainer.model.metadata import model_digest, model_metadata, provider_files
-from everstep.trainer.model.resume_invariants import stored_settings
-from everstep.trainer.model.revisions import has_fixed_microbatches
+from everstep.trainer.model.own_loop.metadata import model_digest, model_metadata, provider_files
+from everstep.trainer.model.own_loop.resume_invariants import stored_settings
+from everstep.trainer.model.own_loop.revisions import has_fixed_microbatches
 from everstep.trainer.own_loop.step.worker_entry import worker_main
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.corpus import is_plain
-from everstep.trainer.data.samples import open_samples, open_validation
+from everstep.trainer.data.own_loop.corpus import is_plain
+from everstep.trainer.data.own_loop.samples import open_samples, open_validation
 from everstep.trainer.launch.own_loop.resume import look_at_newest
 
 

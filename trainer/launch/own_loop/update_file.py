@@ -10,7 +10,7 @@ from typing import Final
 from everstep.elastic.config.differences import differing
 from everstep.elastic.run_files.earlier_run import EarlierRun
 from everstep.trainer.config.file import load_settings, read_settings
-from everstep.trainer.config.restaging import BY_UPDATE, REMEDY
+from everstep.trainer.config.own_loop.restaging import BY_UPDATE, REMEDY
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import value_of
 from everstep.trainer.launch.own_loop.resume import OwnStart, padded_as_before

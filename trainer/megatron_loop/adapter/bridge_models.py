@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.ntp.model.definition import FOR_GPUS
+from everstep.ntp.uneven.model.definition import FOR_GPUS
 from everstep.trainer.config.bridged import has_bridge
 
 _FAST_PATHS: Final = (

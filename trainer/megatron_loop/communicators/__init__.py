@@ -1,0 +1,1 @@
+"""Keeps a rank's intact NCCL communicators through a recovery, and aborts the damaged ones."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from everstep.trainer.megatron_loop.errors import CannotStay, describe
+from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 
 
 class Aborts:

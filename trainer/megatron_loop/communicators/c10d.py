@@ -44,7 +44,8 @@ _SWITCHED_OFF: Final = (
     "ENABLE_MONITORING",
     "RETHROW_CUDA_ERRORS",
 )
-"""`ntp.comm.nccl` explains each. A script may create groups before `Watch` sets some of them."""
+"""`ntp.uneven.comm.nccl` explains each. A script may create groups before `Watch` sets some of
+them."""
 _MARK: Final = "_everstep_intercepts"
 
 _torch: Any = dist.distributed_c10d

@@ -13,9 +13,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.elastic.protocol.topology import Member
+from everstep.trainer.megatron_loop.base.variables import FOREVER
 from everstep.trainer.megatron_loop.communicators import c10d, status
 from everstep.trainer.megatron_loop.communicators.tally import Tally, digest
-from everstep.trainer.megatron_loop.variables import FOREVER
 
 Channel = tuple[int, ...]
 """What torch connects separately: `WHOLE`, or the source and destination of unbatched messages."""

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from everstep.ntp.comm.sockets import OpenSocket, connections, open_sockets
+from everstep.ntp.common.sockets import OpenSocket, connections, open_sockets
 
 
 class Connections:

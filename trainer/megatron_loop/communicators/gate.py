@@ -11,6 +11,7 @@ from weakref import ref
 
 import torch
 
+from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.communicators.c10d import (
     END_BATCH,
     MESSAGES,
@@ -18,7 +19,6 @@ from everstep.trainer.megatron_loop.communicators.c10d import (
     START_BATCH,
 )
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
-from everstep.trainer.megatron_loop.errors import Interrupted
 
 
 class _OpenBatches(threading.local):

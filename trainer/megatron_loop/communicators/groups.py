@@ -15,14 +15,14 @@ from everstep.elastic.protocol.messages import CommunicatorCounts
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import Interrupted
+from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.communicators import agreement, c10d
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator, Key
 from everstep.trainer.megatron_loop.communicators.connections import Connections
 from everstep.trainer.megatron_loop.communicators.gate import Gate
 from everstep.trainer.megatron_loop.communicators.pool import Pool
-from everstep.trainer.megatron_loop.errors import Interrupted
-from everstep.trainer.megatron_loop.signed_store import SignedStore
 
 NEW_MEMBER: Final = "some communicators have a new member"
 

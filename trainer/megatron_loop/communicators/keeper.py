@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from everstep.elastic.protocol.messages import CommunicatorCounts, Quiesce
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.communicators import c10d
 from everstep.trainer.megatron_loop.communicators.groups import Groups
 from everstep.trainer.megatron_loop.communicators.pool import Pool

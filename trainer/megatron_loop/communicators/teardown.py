@@ -21,13 +21,13 @@ import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 from everstep.trainer.megatron_loop.communicators import agreement, c10d
 from everstep.trainer.megatron_loop.communicators.aborts import Aborts
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
 from everstep.trainer.megatron_loop.communicators.groups import NEW_MEMBER, Groups
 from everstep.trainer.megatron_loop.communicators.pool import Pool
-from everstep.trainer.megatron_loop.errors import CannotStay, describe
 
 LAUNCH_SECONDS: Final = 0.1
 """How long a launch may take to return. NCCL would rather not be aborted in the middle of one."""

@@ -16,8 +16,8 @@ from typing import Any, Final
 
 from everstep.health.formatting import gist
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.megatron_loop import variables
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
+from everstep.trainer.megatron_loop.base import variables
 from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
 
 VARIABLE: Final = "EVERSTEP_WARM_UP"
@@ -127,7 +127,7 @@ def _forget_peak_memory() -> None:
 
 
 def _describe(error: BaseException) -> str:
-    from everstep.trainer.megatron_loop.errors import CannotStay, describe
+    from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
     from everstep.trainer.script.tracebacks import users_frames
 
     if isinstance(error, CannotStay):

@@ -25,9 +25,9 @@ from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest
 
 from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.layout.guest_routes import Box, boxes_of
+from everstep.ntp.layout.boxes import Box, boxes_of
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.windows import window_on
+from everstep.ntp.uneven.model.windows import window_on
 
 Numbers = NDArray[np.uint64]
 

@@ -6,11 +6,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.faults.damage import damage, find
 from everstep.elastic.faults.in_worker import FaultHook
 from everstep.elastic.faults.schema import Fault, FaultPhase, SaveMoment
 from everstep.elastic.store.job_clock import JobClock
-from everstep.elastic.worker.machine import WorkerMachine
+from everstep.elastic.worker.own_loop.damage import damage, find
+from everstep.elastic.worker.own_loop.machine import WorkerMachine
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,9 +19,9 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.ntp.comm.partial_sums import PartialSums, Trace
-from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.uneven.comm.partial_sums import PartialSums, Trace
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.trainer.numerics.culprit import CLEARLY, FirstWrong, find_culprit
 from everstep.trainer.own_loop.rerun.machine import Finding, Next, RerunMachine, RerunState, Ruling
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult

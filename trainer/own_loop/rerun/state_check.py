@@ -24,10 +24,10 @@ import torch
 import torch.distributed as dist
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.roles import Holders
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.trainer.own_loop.rerun.corruption import Corruption, Digests, find_corruption
 from everstep.trainer.own_loop.rerun.state_digest import (
     LIMBS,

@@ -8,19 +8,19 @@ from dataclasses import replace
 from torch import nn
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.comm.send_recv import Message
-from everstep.ntp.comm.stable_group import StableGroup
+from everstep.ntp.common.send_recv import Message
 from everstep.ntp.layout.atoms import TensorSpec
-from everstep.ntp.layout.buckets import in_backward_order
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.ntp.layout.roles import Roles
-from everstep.ntp.sync.bucket_sync import BucketSync
-from everstep.ntp.sync.bundles import Peers
-from everstep.ntp.sync.ddp import DdpBucket
-from everstep.ntp.sync.grad_sync import GradientSync
-from everstep.ntp.sync.parameter_sync import ParameterSync
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from everstep.ntp.uneven.comm.stable_group import StableGroup
+from everstep.ntp.uneven.layout.buckets import in_backward_order
+from everstep.ntp.uneven.sync.bucket_sync import BucketSync
+from everstep.ntp.uneven.sync.bundles import Peers
+from everstep.ntp.uneven.sync.ddp import DdpBucket
+from everstep.ntp.uneven.sync.grad_sync import GradientSync
+from everstep.ntp.uneven.sync.parameter_sync import ParameterSync
 from everstep.trainer.own_loop.step.optim import Optimizer
 
 

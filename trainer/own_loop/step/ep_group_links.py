@@ -7,14 +7,14 @@ from typing import Any
 import torch
 
 from everstep.elastic.protocol.plan import Plan
-from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.atoms import KV_GROUP
 from everstep.ntp.layout.geometry import ShardMap, SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model.context_parallel import ContextParallel, CpRank
-from everstep.ntp.model.dispatch import Dispatch, experts_of
-from everstep.ntp.model.slot import Slot
-from everstep.ntp.model.split_kv_groups import SplitKvGroups
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from everstep.ntp.uneven.model.context_parallel import ContextParallel, CpRank
+from everstep.ntp.uneven.model.dispatch import Dispatch, experts_of
+from everstep.ntp.uneven.model.slot import Slot
+from everstep.ntp.uneven.model.split_kv_groups import SplitKvGroups
 from everstep.trainer.config.run import RunConfig
 
 

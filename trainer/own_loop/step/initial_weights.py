@@ -23,17 +23,17 @@ from torch import Tensor
 from xxhash import xxh3_64_intdigest, xxh32_intdigest
 
 from everstep.ntp.layout.atoms import EXPERT, TensorSpec
-from everstep.ntp.layout.guest_routes import Box
+from everstep.ntp.layout.boxes import Box
 from everstep.ntp.layout.ranges import Range
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.definition import Definition
-from everstep.ntp.model.local_shards import StateBlock
-from everstep.ntp.model.measure import filled, usual_value, whole_slot
-from everstep.ntp.model.windows import window_on
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.definition import Definition
+from everstep.ntp.uneven.model.local_shards import StateBlock
+from everstep.ntp.uneven.model.measure import filled, usual_value, whole_slot
+from everstep.ntp.uneven.model.windows import window_on
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.step.shard_state import ShardState
-from everstep.trainer.weights.chunk_file import as_saved
-from everstep.trainer.weights.initial import open_initial
+from everstep.trainer.weights.own_loop.chunk_file import as_saved
+from everstep.trainer.weights.own_loop.initial import open_initial
 
 RESIDUAL_PROJECTIONS = (
     *("linear_proj.weight", "linear_fc2.weight", "experts.weight2"),

@@ -23,8 +23,6 @@ from torch import Tensor, nn
 
 from everstep.elastic.checkpoint.manifest import saved_tensors
 from everstep.elastic.protocol.plan import Plan, StateSource
-from everstep.ntp.comm.partial_sums import PartialSums
-from everstep.ntp.comm.process_groups import ProcessGroups
 from everstep.ntp.layout.atoms import EXPERT, EXPERT_BLOCK
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.model_metadata import EMBEDDING
@@ -34,21 +32,23 @@ from everstep.ntp.layout.stages import (
     stage_chunks,
     stage_specs,
 )
-from everstep.ntp.model.binding import tensors_of
-from everstep.ntp.model.definition import ModelNumerics
-from everstep.ntp.model.frozen import train_biases_of_frozen_weights
-from everstep.ntp.model.global_state import clear_method_caches, forget_group_sizes
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.rotary import set_rotary_base
-from everstep.ntp.model.slot import Slot
-from everstep.ntp.reshard.chunks import TransferLimits
-from everstep.ntp.reshard.layout_change import free
+from everstep.ntp.uneven.comm.partial_sums import PartialSums
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from everstep.ntp.uneven.model.binding import tensors_of
+from everstep.ntp.uneven.model.definition import ModelNumerics
+from everstep.ntp.uneven.model.frozen import train_biases_of_frozen_weights
+from everstep.ntp.uneven.model.global_state import clear_method_caches, forget_group_sizes
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.rotary import set_rotary_base
+from everstep.ntp.uneven.model.slot import Slot
+from everstep.ntp.uneven.reshard.chunks import TransferLimits
+from everstep.ntp.uneven.reshard.layout_change import free
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.stages import stage_at
 from everstep.trainer.config.updated import train_under
-from everstep.trainer.model.metadata import expert_blocks, model_metadata, sharded
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.metadata import expert_blocks, model_metadata, sharded
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.numerics.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.runtime import Reruns
 from everstep.trainer.own_loop.rerun.state_check import StateCheck
@@ -62,7 +62,7 @@ from everstep.trainer.own_loop.step.resharding import Resharding, StageStates
 from everstep.trainer.own_loop.step.restoring import Restoring
 from everstep.trainer.own_loop.step.shard_state import ShardState, state_dtype
 from everstep.trainer.own_loop.step.train_state import NextState, Totals, TrainState
-from everstep.trainer.script.task import Task
+from everstep.trainer.script.own_loop.task import Task
 
 DTYPES = {
     "float64": torch.float64,

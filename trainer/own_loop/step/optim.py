@@ -21,11 +21,11 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.layout.atoms import TensorSpec, Update
-from everstep.ntp.layout.buckets import in_backward_order, plan_buckets
 from everstep.ntp.layout.model_metadata import is_named
-from everstep.ntp.model.router import follow_counts
-from everstep.ntp.reshard.layout_change import free
-from everstep.ntp.sync.ddp import DdpBucket
+from everstep.ntp.uneven.layout.buckets import in_backward_order, plan_buckets
+from everstep.ntp.uneven.model.router import follow_counts
+from everstep.ntp.uneven.reshard.layout_change import free
+from everstep.ntp.uneven.sync.ddp import DdpBucket
 from everstep.trainer.config.run import USUALLY_UNDECAYED, TrainConfig
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest

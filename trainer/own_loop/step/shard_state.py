@@ -16,8 +16,8 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.layout.ranges import runs_of
-from everstep.ntp.model.local_shards import LocalShards, StateBlock
-from everstep.ntp.reshard.layout_change import FlatState
+from everstep.ntp.uneven.model.local_shards import LocalShards, StateBlock
+from everstep.ntp.uneven.reshard.layout_change import FlatState
 
 
 def state_dtype(model_dtype: torch.dtype) -> torch.dtype:

@@ -14,10 +14,10 @@ from everstep.elastic.protocol.kept_gradients import LocalBatch
 from everstep.elastic.protocol.plan import Plan
 from everstep.ntp.layout.atoms import Update
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model.pipeline import ForwardBackward
-from everstep.ntp.reshard.layout_change import LayoutChange
-from everstep.ntp.sync.ddp import DdpBucket
-from everstep.ntp.sync.grad_sync import GradientSync
+from everstep.ntp.uneven.model.pipeline import ForwardBackward
+from everstep.ntp.uneven.reshard.layout_change import LayoutChange
+from everstep.ntp.uneven.sync.ddp import DdpBucket
+from everstep.ntp.uneven.sync.grad_sync import GradientSync
 from everstep.trainer.config.ramp import thinned
 from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.config.stages import in_data_steps

@@ -20,7 +20,7 @@ from everstep.health.formatting import duration
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.script import snapshot
 
-CHECK: Final = "everstep.trainer.inspection.stage_update"
+CHECK: Final = "everstep.trainer.inspection.own_loop.stage_update"
 
 
 def begin_check(

@@ -7,7 +7,7 @@ from functools import partial
 
 from everstep.elastic.protocol.kept_gradients import dealt
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.worker.runtime import Worker
+from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.layout.ranges import EvenParts, Range
 from everstep.trainer.config.run import TrainConfig
 from everstep.trainer.own_loop.rerun.user_errors import BatchGroup

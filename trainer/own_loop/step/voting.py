@@ -19,10 +19,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from everstep.elastic.checkpoint.manifest import Tier
-from everstep.elastic.worker.runtime import Worker
-from everstep.ntp.model.windows import square_norm
-from everstep.trainer.data.replica_batch import ReplicaBatch
-from everstep.trainer.data.sampling import combine
+from everstep.elastic.worker.own_loop.runtime import Worker
+from everstep.ntp.uneven.model.windows import square_norm
+from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch
+from everstep.trainer.data.own_loop.sampling import combine
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult
 from everstep.trainer.own_loop.step.callbacks import Callbacks
 from everstep.trainer.own_loop.step.training import Training

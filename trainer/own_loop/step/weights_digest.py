@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import torch
 
-from everstep.ntp.model.local_shards import BufferPlacement
+from everstep.ntp.uneven.model.local_shards import BufferPlacement
 from everstep.trainer.own_loop.checkpoint.chunk_digest import Table, chunk_digest, chunk_keys
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

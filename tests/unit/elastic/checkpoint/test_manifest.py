@@ -33,8 +33,8 @@ from everstep.elastic.checkpoint.manifest import (
     surplus,
     uncovered,
 )
+from everstep.ntp.layout.boxes import boxes_of
 from everstep.ntp.layout.geometry import SlotRef, full_layout
-from everstep.ntp.layout.guest_routes import boxes_of
 
 SHAPE = model_shape()
 LAYOUT = vacate(full_layout(atom_counts(SHAPE), 2, 2), SlotRef(1, 0))

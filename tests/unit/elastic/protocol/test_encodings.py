@@ -18,7 +18,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
-from everstep.trainer.model.stage_record import StageRecord
+from everstep.trainer.model.own_loop.stage_record import StageRecord
 from everstep.trainer.script.snapshot import Snapshot
 
 PINNED = Path(__file__).with_name("encodings.txt")

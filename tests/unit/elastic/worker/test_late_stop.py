@@ -10,10 +10,10 @@ from stage import running
 from test_worker_report import VOTE, Nothing, Wire
 
 from everstep.elastic.protocol.messages import Quiesce
-from everstep.elastic.worker import runtime
 from everstep.elastic.worker.heartbeat import HeartbeatSender
-from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.elastic.worker.own_loop import runtime
+from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 
 LIMIT = 30.0
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from everstep.elastic.worker.stack_snapshot import FlightRecorder, stack_snapshot
+from everstep.elastic.worker.own_loop.stack_snapshot import FlightRecorder, stack_snapshot
 from everstep.health.events import DeviceId
 
 NO_GROUPS = SimpleNamespace(

@@ -16,11 +16,11 @@ from stage import Stage
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.protocol.session import StepPoint
 from everstep.elastic.worker.heartbeat import HeartbeatSender
-from everstep.elastic.worker.runtime import StepAborted, Worker
-from everstep.ntp.comm.communicator import GroupAborted, GroupSettings
-from everstep.ntp.comm.process_groups import ProcessGroups
-from everstep.ntp.sync import grad_sync
-from everstep.ntp.sync.grad_sync import GradientSync
+from everstep.elastic.worker.own_loop.runtime import StepAborted, Worker
+from everstep.ntp.uneven.comm.communicator import GroupAborted, GroupSettings
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from everstep.ntp.uneven.sync import grad_sync
+from everstep.ntp.uneven.sync.grad_sync import GradientSync
 
 
 class Log:

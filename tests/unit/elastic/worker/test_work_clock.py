@@ -2,7 +2,7 @@
 
 import torch
 
-from everstep.ntp.comm.work_clock import CudaWorkClock
+from everstep.ntp.uneven.comm.work_clock import CudaWorkClock
 
 
 def test_waits_are_left_out_and_nothing_is_read_before_it_is_complete(monkeypatch):

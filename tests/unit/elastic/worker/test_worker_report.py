@@ -12,12 +12,12 @@ from stage import running
 
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.worker import runtime
 from everstep.elastic.worker.heartbeat import HeartbeatSender
-from everstep.elastic.worker.runtime import Worker
-from everstep.elastic.worker.trainable import StepOutcome
-from everstep.ntp.comm.communicator import GroupSettings
-from everstep.ntp.comm.process_groups import ProcessGroups
+from everstep.elastic.worker.own_loop import runtime
+from everstep.elastic.worker.own_loop.runtime import Worker
+from everstep.elastic.worker.own_loop.trainable import StepOutcome
+from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 
 VOTE = (1.0, 2.0)
 

@@ -11,10 +11,10 @@ from stage import Stage, running
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.messages import Adopt, Finalize, SaveRequested, SaveSkipped
-from everstep.elastic.worker import events
-from everstep.elastic.worker.events import Effect, Order, Progress
-from everstep.elastic.worker.machine import WorkerMachine
-from everstep.elastic.worker.trainable import StepOutcome
+from everstep.elastic.worker.own_loop import events
+from everstep.elastic.worker.own_loop.events import Effect, Order, Progress
+from everstep.elastic.worker.own_loop.machine import WorkerMachine
+from everstep.elastic.worker.own_loop.trainable import StepOutcome
 
 SHARED, LOCAL = frozenset({Tier.SHARED}), frozenset({Tier.LOCAL})
 

@@ -7,8 +7,9 @@ from hypothesis import strategies as st
 
 from everstep.elastic.protocol.data_order import data_step, merged
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config import changes
-from everstep.trainer.config.changes import (
+from everstep.trainer.config.file import load
+from everstep.trainer.config.own_loop import changes
+from everstep.trainer.config.own_loop.changes import (
     blend_at,
     change_lines,
     first_difference,
@@ -16,7 +17,6 @@ from everstep.trainer.config.changes import (
     staged_settings,
     with_staged,
 )
-from everstep.trainer.config.file import load
 from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.config.stages import in_data_steps, stage_at, stages_of

@@ -19,8 +19,8 @@ from everstep.elastic.planning.job_shape import SplitBatchBy
 from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, schema_at
-from everstep.trainer.model.fit import validated_metadata
 from everstep.trainer.model.job_shape import job_shape
+from everstep.trainer.model.own_loop.fit import validated_metadata
 
 LEAST: dict[str, Any] = {
     "model": {"num_layers": 1, "hidden_size": 16, "num_attention_heads": 4},

@@ -8,10 +8,10 @@ import yaml
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 from everstep.health.events import DeviceId
-from everstep.trainer.config.changes import blend_at, first_difference
 from everstep.trainer.config.file import load_settings
+from everstep.trainer.config.own_loop.changes import blend_at, first_difference
+from everstep.trainer.config.own_loop.restaging import restaged
 from everstep.trainer.config.ramp import batch_size
-from everstep.trainer.config.restaging import restaged
 from everstep.trainer.config.schedule import rates_of
 from everstep.trainer.config.stages import stages_of
 from everstep.trainer.config.updated import with_update

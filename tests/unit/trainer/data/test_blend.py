@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.trainer.data.blend import MOST_PARTS, Blend, whole_parts
+from everstep.trainer.data.own_loop.blend import MOST_PARTS, Blend, whole_parts
 
 
 @settings(max_examples=50, deadline=None)

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.data.conversations import Conversations
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.identity import fingerprints
 from everstep.trainer.data.marks import open_marks
-from everstep.trainer.data.packing import Packing
+from everstep.trainer.data.own_loop.conversations import Conversations
+from everstep.trainer.data.own_loop.identity import fingerprints
+from everstep.trainer.data.own_loop.packing import Packing
+from everstep.trainer.data.own_loop.sample import Packed
+from everstep.trainer.data.own_loop.samples import has_conversations, open_samples, open_validation
 from everstep.trainer.data.record import SetRecord
-from everstep.trainer.data.sample import Packed
-from everstep.trainer.data.samples import has_conversations, open_samples, open_validation
 from everstep.trainer.data.token_file import open_tokens
 
 LENGTHS = [2 + number * 7 % 11 for number in range(60)]

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from everstep.trainer.data.corpus import BUILTIN_BYTES, MOCK_BYTES, ByteCorpus, load_corpus
+from everstep.trainer.data.own_loop.corpus import BUILTIN_BYTES, MOCK_BYTES, ByteCorpus, load_corpus
 
 
 def text(path: Path | str, seq_length: int = 4) -> ByteCorpus:

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from everstep.trainer.data.read_ahead import DataThread, ReadAhead
-from everstep.trainer.script.samples import ScriptSamples
+from everstep.trainer.data.own_loop.read_ahead import DataThread, ReadAhead
+from everstep.trainer.script.own_loop.samples import ScriptSamples
 from everstep.trainer.script.tracebacks import users_traceback
 
 
@@ -107,6 +107,6 @@ def test_a_short_outage_of_the_storage_is_waited_out(monkeypatch):
     samples.read = flaky
     with pytest.raises(ConnectionError):
         ReadAhead(samples, DataThread(), retry_seconds=0.0).read(0, [1])
-    monkeypatch.setattr("everstep.trainer.data.read_ahead.time.sleep", delays.append)
+    monkeypatch.setattr("everstep.trainer.data.own_loop.read_ahead.time.sleep", delays.append)
     assert ReadAhead(samples, DataThread(), retry_seconds=600.0).read(0, [1])[1].number == 1
     assert delays == [0.5, 1.0, 2.0]

@@ -11,8 +11,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.data.documents import Documents
 from everstep.trainer.data.errors import DataError
+from everstep.trainer.data.own_loop.documents import Documents
 from everstep.trainer.data.token_file import open_tokens
 
 

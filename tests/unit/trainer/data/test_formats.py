@@ -19,10 +19,10 @@ from everstep.trainer.config.file import load
 from everstep.trainer.data.builder import encoding
 from everstep.trainer.data.builder.part import Rules, Texts, build_part, plan_parts
 from everstep.trainer.data.builder.tokenizers import open_tokenizer
-from everstep.trainer.data.corpus import ByteCorpus, load_corpus
 from everstep.trainer.data.errors import DataError
 from everstep.trainer.data.formats import DECOMPRESSORS
-from everstep.trainer.data.samples import open_samples
+from everstep.trainer.data.own_loop.corpus import ByteCorpus, load_corpus
+from everstep.trainer.data.own_loop.samples import open_samples
 from everstep.trainer.launch.own_loop.stored_text import as_trained
 
 TEXTS = ['né, "so"', "two\nlines"]

@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.trainer.data.permutation import key_of, order_of, permuted
+from everstep.trainer.data.own_loop.permutation import key_of, order_of, permuted
 
 KEYS = st.integers(0, 2**64 - 1)
 

@@ -12,14 +12,14 @@ from data_sets import numbered, write_set
 
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.read_ahead import DataThread, ReadAhead
-from everstep.trainer.data.record import SetRecord
-from everstep.trainer.data.samples import (
+from everstep.trainer.data.own_loop.read_ahead import DataThread, ReadAhead
+from everstep.trainer.data.own_loop.samples import (
     check_vocabulary,
     open_samples,
     open_validation,
     split_bounds,
 )
+from everstep.trainer.data.record import SetRecord
 
 BATCH, SEQ_LENGTH = 6, 4
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from everstep.trainer.data.sampling import (
+from everstep.trainer.data.own_loop.sampling import (
     combine,
     format_digest,
     sample_digest,

@@ -12,17 +12,17 @@ from hypothesis import strategies as st
 
 from everstep.elastic.protocol.data_order import data_step
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.changes import paths_of
 from everstep.trainer.config.file import load
+from everstep.trainer.config.own_loop.changes import paths_of
 from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.stages import data_order, in_data_steps
-from everstep.trainer.data.documents import Documents
 from everstep.trainer.data.errors import DataError
-from everstep.trainer.data.identity import fingerprints
-from everstep.trainer.data.permutation import among_first, permuted
-from everstep.trainer.data.samples import open_samples
+from everstep.trainer.data.own_loop.documents import Documents
+from everstep.trainer.data.own_loop.identity import fingerprints
+from everstep.trainer.data.own_loop.permutation import among_first, permuted
+from everstep.trainer.data.own_loop.samples import open_samples
 from everstep.trainer.data.token_file import open_tokens
-from everstep.trainer.script.task import Task
+from everstep.trainer.script.own_loop.task import Task
 
 DEMO = Path(__file__).parents[4] / "configs/demo.yaml"
 with_files = settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -12,8 +12,8 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.launch import loop_choice, script_command, written_job
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
+from everstep.trainer.launch.own_loop.script_job import Read
 from everstep.trainer.launch.script_command import Launch
-from everstep.trainer.launch.script_job import Read
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
 from everstep.trainer.model.in_subprocess import refusal_for

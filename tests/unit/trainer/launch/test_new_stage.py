@@ -16,8 +16,13 @@ from saved import save
 from everstep.elastic.checkpoint.folder import join, new_file
 from everstep.elastic.checkpoint.manifest import MANIFEST, encode
 from everstep.ntp.layout.geometry import full_layout
-from everstep.trainer.config.changes import blend_at, from_step_on, paths_of, staged_settings
 from everstep.trainer.config.file import load, load_settings
+from everstep.trainer.config.own_loop.changes import (
+    blend_at,
+    from_step_on,
+    paths_of,
+    staged_settings,
+)
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.ramp import batch_size
 from everstep.trainer.config.schedule import rates_of
@@ -25,7 +30,7 @@ from everstep.trainer.launch import prepare as preparing
 from everstep.trainer.launch.own_loop.new_stage import as_asked
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.model.resume_invariants import resume_invariants, stored_settings
+from everstep.trainer.model.own_loop.resume_invariants import resume_invariants, stored_settings
 
 JOB = """
 model: {num_layers: 1, hidden_size: 8, num_attention_heads: 2, vocab_size: 300}

@@ -32,10 +32,10 @@ from everstep.elastic.store.memory import MemoryStore
 from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
-from everstep.trainer.data.corpus import load_corpus
+from everstep.trainer.data.own_loop.corpus import load_corpus
 from everstep.trainer.launch import local, prepare
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.model.resume_invariants import resume_invariants, softmax_rows
+from everstep.trainer.model.own_loop.resume_invariants import resume_invariants, softmax_rows
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
 SMALL = ("--set", "model.num_layers=1", "--set", "model.hidden_size=64")

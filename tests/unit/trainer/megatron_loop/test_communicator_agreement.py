@@ -8,13 +8,13 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from everstep.trainer.megatron_loop.base.errors import Interrupted
+from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.communicators import agreement, c10d
 from everstep.trainer.megatron_loop.communicators.agreement import Inventory
 from everstep.trainer.megatron_loop.communicators.communicator import WHOLE, Communicator, Key
 from everstep.trainer.megatron_loop.communicators.gate import Gate
 from everstep.trainer.megatron_loop.communicators.tally import MODULUS, Tally
-from everstep.trainer.megatron_loop.errors import Interrupted
-from everstep.trainer.megatron_loop.signed_store import SignedStore
 
 
 def are_in_step(tallies, collectives=(5, 5, 5)):

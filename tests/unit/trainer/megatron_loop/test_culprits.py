@@ -8,14 +8,14 @@ import torch
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.megatron_loop.culprits import (
+from everstep.trainer.megatron_loop.reruns.culprits import (
     OTHER_MASKS,
     Sender,
     Sign,
     blame,
     of_whole_groups,
 )
-from everstep.trainer.megatron_loop.traces import (
+from everstep.trainer.megatron_loop.state.traces import (
     PIECE,
     Pass,
     PassId,

@@ -17,10 +17,14 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.utils.tensorboard import SummaryWriter
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE
-from everstep.trainer.megatron_loop import saves
-from everstep.trainer.megatron_loop.joint_writes import FAILED, JointWrite, storage_error
-from everstep.trainer.megatron_loop.loggers import Loggers
-from everstep.trainer.megatron_loop.save_folder import SaveFolder, atomic_trackers
+from everstep.trainer.megatron_loop.adapter.steps.joint_writes import (
+    FAILED,
+    JointWrite,
+    storage_error,
+)
+from everstep.trainer.megatron_loop.checkpoints import saves
+from everstep.trainer.megatron_loop.metrics.loggers import Loggers
+from everstep.trainer.megatron_loop.state.save_folder import SaveFolder, atomic_trackers
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 

@@ -14,7 +14,7 @@ from failing_storage import failing_reads, io_error
 from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.trainer.megatron_loop.adapter.steps import phases
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
-from everstep.trainer.megatron_loop.load_errors import diagnosed
+from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SHARD = "__0_0.distcp"

@@ -17,7 +17,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import (
     READS_PER_STATE,
     ExternalLoaders,
 )
-from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
+from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
 
 
 class Flexible(dict):

@@ -13,10 +13,10 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from torch.utils.tensorboard import SummaryWriter
 
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
-from everstep.trainer.megatron_loop import loggers as module
-from everstep.trainer.megatron_loop.interruption import Interruption
-from everstep.trainer.megatron_loop.logged_steps import LoggedSteps
-from everstep.trainer.megatron_loop.loggers import Loggers
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.metrics import loggers as module
+from everstep.trainer.megatron_loop.metrics.logged_steps import LoggedSteps
+from everstep.trainer.megatron_loop.metrics.loggers import Loggers
 
 
 class Service:

@@ -10,7 +10,10 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from everstep.trainer.megatron_loop.adapter.mimo.loaders import DealtLoader, ReplicaLoaders
+from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import (
+    DealtLoader,
+    ReplicaLoaders,
+)
 from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
 
 

@@ -11,10 +11,10 @@ import pytest
 from torch.distributed import run as torchrun
 
 from everstep.health.events import DeviceId
-from everstep.trainer.megatron_loop import variables
-from everstep.trainer.megatron_loop.command import _show_own_gpus
-from everstep.trainer.megatron_loop.command_exits import Cause, cause_of, status_behind_shell
-from everstep.trainer.megatron_loop.numa import cpus_near
+from everstep.trainer.megatron_loop.base import variables
+from everstep.trainer.megatron_loop.worker.command import _show_own_gpus
+from everstep.trainer.megatron_loop.worker.command_exits import Cause, cause_of, status_behind_shell
+from everstep.trainer.megatron_loop.worker.numa import cpus_near
 
 WATCHDOG = "  what():  [PG ID 0] Process group watchdog thread terminated with exception:"
 
@@ -40,7 +40,7 @@ def test_a_rank_has_the_variables_that_torchrun_documents():
 
 
 def test_a_new_interpreter_reaches_the_script_without_torch_or_numpy():
-    program = "import sys, everstep.trainer.megatron_loop.standby; print(*sys.modules)"
+    program = "import sys, everstep.trainer.megatron_loop.worker.standby; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"torch", "numpy", "megatron"}.intersection(loaded)
 

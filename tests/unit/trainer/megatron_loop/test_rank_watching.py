@@ -15,10 +15,10 @@ from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity
 from everstep.health.liveness import Liveness
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.megatron_loop.diagnosis import verdict
-from everstep.trainer.megatron_loop.stand_in import PLACE, StandIn
-from everstep.trainer.megatron_loop.supervisor import Supervisor
-from everstep.trainer.megatron_loop.watch import RankLog
+from everstep.trainer.megatron_loop.reruns.diagnosis import verdict
+from everstep.trainer.megatron_loop.watch.watch import RankLog
+from everstep.trainer.megatron_loop.worker.stand_in import PLACE, StandIn
+from everstep.trainer.megatron_loop.worker.supervisor import Supervisor
 
 OLD, NEW = (Member(DeviceId(0, 0), 1),), (Member(DeviceId(0, 1), 1),)
 MOVED = PendingRerun(4, AnomalyKind.NAN, OLD, has_moved=True)

@@ -8,8 +8,8 @@ from textwrap import dedent
 import pytest
 
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
-from everstep.trainer.megatron_loop.children import Child
-from everstep.trainer.megatron_loop.errors import CannotStay
+from everstep.trainer.megatron_loop.base.children import Child
+from everstep.trainer.megatron_loop.base.errors import CannotStay
 from everstep.trainer.script import snapshot, user_files
 
 FILES = {

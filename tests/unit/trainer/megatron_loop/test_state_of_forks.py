@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 import everstep
-from everstep.trainer.megatron_loop import checksums
 from everstep.trainer.megatron_loop.adapter.snapshots import additions, checkpoint_code
-from everstep.trainer.megatron_loop.errors import StateChanged
-from everstep.trainer.megatron_loop.own_state import OwnState, take_parts
+from everstep.trainer.megatron_loop.base.errors import StateChanged
+from everstep.trainer.megatron_loop.snapshots.own_state import OwnState, take_parts
+from everstep.trainer.megatron_loop.state import checksums
 
 
 class Holder:

@@ -9,8 +9,8 @@ from builders import DEMO
 from everstep.elastic.config.differences import differing
 from everstep.trainer.config.file import load
 from everstep.trainer.model import in_subprocess
-from everstep.trainer.model import metadata as cache
-from everstep.trainer.model.resume_invariants import changes, resume_invariants
+from everstep.trainer.model.own_loop import metadata as cache
+from everstep.trainer.model.own_loop.resume_invariants import changes, resume_invariants
 from tests import measuring
 
 PROVIDER = """

@@ -10,7 +10,7 @@ from builders import DEMO
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings
-from everstep.trainer.model.resume_invariants import (
+from everstep.trainer.model.own_loop.resume_invariants import (
     changes,
     changes_within,
     resume_invariants,

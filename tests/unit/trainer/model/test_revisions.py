@@ -15,10 +15,14 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load
 from everstep.trainer.config.ramp import thinned
 from everstep.trainer.config.schedule import rates_of
-from everstep.trainer.data.replica_batch import ReplicaBatch, indices_of
-from everstep.trainer.data.samples import open_samples
-from everstep.trainer.model.resume_invariants import changes, resume_invariants, softmax_rows
-from everstep.trainer.model.revisions import revised
+from everstep.trainer.data.own_loop.replica_batch import ReplicaBatch, indices_of
+from everstep.trainer.data.own_loop.samples import open_samples
+from everstep.trainer.model.own_loop.resume_invariants import (
+    changes,
+    resume_invariants,
+    softmax_rows,
+)
+from everstep.trainer.model.own_loop.revisions import revised
 from everstep.trainer.own_loop.step.loss_scale import LossScale, initial_scale
 
 JOURNAL = Path("tests/released/3005860/megatron/runs/focal/journal.jsonl")

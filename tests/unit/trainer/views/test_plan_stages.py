@@ -8,16 +8,16 @@ import torch
 from builders import DEMO
 from typer.testing import CliRunner
 
-from everstep.ntp.model.definition import ModelNumerics
-from everstep.ntp.model.layers import build_chunk
-from everstep.ntp.model.measure import whole_slot
+from everstep.ntp.uneven.model.definition import ModelNumerics
+from everstep.ntp.uneven.model.layers import build_chunk
+from everstep.ntp.uneven.model.measure import whole_slot
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.config.hf import too_long
-from everstep.trainer.model.activations import activation_bytes
-from everstep.trainer.model.metadata import sharded
-from everstep.trainer.model.provider import definition_of
-from everstep.trainer.model.request import request_of
+from everstep.trainer.model.own_loop.activations import activation_bytes
+from everstep.trainer.model.own_loop.metadata import sharded
+from everstep.trainer.model.own_loop.provider import definition_of
+from everstep.trainer.model.own_loop.request import request_of
 
 LONG = {"from_step": 10, "seq_length": 4096, "rotary_base": 500000, "learning_rate": 2e-4}
 

@@ -21,9 +21,9 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
+from everstep.trainer.views.own_loop.plan_svg import draw
+from everstep.trainer.views.own_loop.plan_text import render
 from everstep.trainer.views.plan_formatting import amount, failure_title, numbers, owned_ranges
-from everstep.trainer.views.plan_svg import draw
-from everstep.trainer.views.plan_text import render
 
 TEXTS = Path(__file__).parent / "plans"
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"

@@ -24,8 +24,8 @@ from everstep.elastic.checkpoint.manifest import (
     index_file,
 )
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef, full_layout
-from everstep.trainer.weights import chunk_file
-from everstep.trainer.weights.chunk_file import (
+from everstep.trainer.weights.own_loop import chunk_file
+from everstep.trainer.weights.own_loop.chunk_file import (
     StateChunk,
     held_chunks,
     read_chunks,

@@ -12,7 +12,7 @@ from everstep.trainer.data.batch_log import Position, Source, TrainingData, writ
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.data_indexes import cache_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.assignment import Assignment
+from everstep.trainer.megatron_loop.base.assignment import Assignment
 
 IN_ORDER = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
 """The samplers that give each step the next consecutive samples."""

@@ -6,6 +6,8 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
 
+from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
+
 _PACKS = "distributes sequences by the number of replicas"
 _SHARDS = "shards the model so that only the same number of replicas can load it"
 _PADDING = "would count the dummy microbatches that pad a step"
@@ -58,11 +60,6 @@ def why_exact_batch(args: Namespace) -> str:
     if (kind := getattr(args, "dataloader_type", None) or "single") != "single":
         return f"--dataloader-type {kind} cannot resume at every sample, as `single` can"
     return next(given_flags(vars(args), _EXACT_BATCH), "")
-
-
-def given_flags(args: dict[str, Any], reasons: dict[str, str]) -> Iterator[str]:
-    """Yield "--flag reason" for each argument in `reasons` that is set in `args`."""
-    return (f"--{name.replace('_', '-')} {why}" for name, why in reasons.items() if args.get(name))
 
 
 def _obstacles(args: dict[str, Any]) -> Iterator[str]:

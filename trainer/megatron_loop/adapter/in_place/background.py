@@ -16,7 +16,7 @@ import psutil
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
-from everstep.trainer.megatron_loop.errors import CannotStay
+from everstep.trainer.megatron_loop.base.errors import CannotStay
 
 THREAD_SECONDS: Final = 1.0
 """The time that the script's threads get to end by themselves."""

@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
 from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
-from everstep.trainer.megatron_loop.errors import CannotStay
+from everstep.trainer.megatron_loop.base.errors import CannotStay
 
 MOST_LEFT: Final = 0.01
 """The share of the peak memory that may stay allocated, for the workspaces of kernels."""

@@ -94,7 +94,7 @@ class ScriptRuns:
         """Free the model and undo the run, once its process groups are gone. Raises CannotStay."""
         from everstep.trainer.megatron_loop.adapter import hooks, library
         from everstep.trainer.megatron_loop.adapter.in_place import background, gpu
-        from everstep.trainer.megatron_loop.errors import CannotStay
+        from everstep.trainer.megatron_loop.base.errors import CannotStay
 
         if not self._is_running or self._settings is None:
             return

@@ -22,7 +22,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Paddin
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import pin_bucket_size
 from everstep.trainer.megatron_loop.adapter.mimo import bridges as mimo_bridges
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
-from everstep.trainer.megatron_loop.adapter.mimo.loaders import DealtLoader
+from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import DealtLoader
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 from everstep.elastic.planning.module_grids import LANGUAGE, ModuleGrid
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import limits as fewer_replicas_limits
+from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
 from everstep.trainer.megatron_loop.adapter.mimo.grids import replica_axis
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -76,7 +77,7 @@ class Grids:
             if self.modules:
                 yield "everstep did not see the script join its grids in a pipeline communicator"
             return
-        yield from fewer_replicas_limits.given_flags(vars(args), _FLAGS)
+        yield from given_flags(vars(args), _FLAGS)
         if args.dataloader_type != "external":
             yield "modules on their own GPUs need --dataloader-type external to divide the samples"
         for module in self.modules:

@@ -15,11 +15,12 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from everstep.ntp.layout.guest_routes import Block, Box, boxes_of
-from everstep.ntp.sync.guest_link import Held
+from everstep.ntp.layout.boxes import Box, boxes_of
+from everstep.ntp.padded.guest_link import Held
+from everstep.ntp.padded.guest_routes import Block
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
-from everstep.trainer.megatron_loop.errors import GuestUnfit
-from everstep.trainer.megatron_loop.snapshot_layout import divide
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.megatron_loop.state.snapshot_layout import divide
 
 
 class _Rows(NamedTuple):

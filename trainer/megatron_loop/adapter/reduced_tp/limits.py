@@ -11,8 +11,9 @@ from argparse import Namespace
 from collections.abc import Iterator
 from typing import Any
 
-from everstep.ntp.layout.padding import Sizes, padded
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import given_flags, why_not
+from everstep.ntp.padded.padding import Sizes, padded
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
+from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 
 _NOT_GPT = "builds a model that is not a GPTModel"

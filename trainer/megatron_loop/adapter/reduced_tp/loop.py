@@ -18,7 +18,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.errors import GuestUnfit
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
 _CHANGED: Final[dict[str, Any]] = {
     # Only the full replicas write checkpoints and logs.

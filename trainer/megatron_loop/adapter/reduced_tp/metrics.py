@@ -13,9 +13,10 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from everstep.ntp.layout.guest_routes import Block, Box
-from everstep.ntp.sync.guest_link import Held
-from everstep.trainer.megatron_loop.errors import GuestUnfit
+from everstep.ntp.layout.boxes import Box
+from everstep.ntp.padded.guest_link import Held
+from everstep.ntp.padded.guest_routes import Block
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
 MOST_REPORTED: Final = 256
 """The maximum number of values that a loss function may report."""

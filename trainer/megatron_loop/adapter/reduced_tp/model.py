@@ -1,6 +1,6 @@
 """Makes the script build Megatron's own model with sizes padded to fit a reduced TP degree.
 
-`ntp.layout.padding` computes the sizes. The added heads and columns only need zero weights. Three
+`ntp.padded.padding` computes the sizes. The added heads and columns only need zero weights. Three
 other things need special handling:
 
 - No loss may see the logits beyond the vocabulary (logits.py).
@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from everstep.ntp.layout.padding import Sizes, key_copies, padded, padded_vocabulary
+from everstep.ntp.padded.padding import Sizes, key_copies, padded, padded_vocabulary
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
     degrees_of,
@@ -30,7 +30,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
 )
 from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.errors import GuestUnfit
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
 _PER_TOKEN: Final = {
     "input_ids": 0,

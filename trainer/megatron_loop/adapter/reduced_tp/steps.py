@@ -14,7 +14,7 @@ from torch import Tensor
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.errors import GuestUnfit
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
 NEVER_REDUCED: Final = (
     "the script does not pass its whole model once through Megatron's finalize_model_grads, in "

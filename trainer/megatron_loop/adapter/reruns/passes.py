@@ -19,7 +19,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.reruns.collectives import observed_by
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.traces import Pass, PassId, Summer
+from everstep.trainer.megatron_loop.state.traces import Pass, PassId, Summer
 
 _RERUN: Final = "VALIDATE_RESULTS", "RERUNNING_IN_PLACE"
 _UNSEEN: Final = (

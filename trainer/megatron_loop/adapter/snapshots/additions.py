@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from everstep.trainer.megatron_loop.adapter import origins
-from everstep.trainer.megatron_loop.plain_values import to_plain
+from everstep.trainer.megatron_loop.state.plain_values import to_plain
 
 PLAIN: Final = (bool, int, float, str, tuple, type(None))
 """The types of the entries in stock Megatron's parameter groups, besides tensors."""

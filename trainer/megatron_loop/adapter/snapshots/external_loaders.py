@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from everstep.trainer.megatron_loop.adapter.snapshots.plain_loaders import with_position
-from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
+from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
 
 READS_PER_STATE: Final = 64
 """The number of microbatches between two saves of a loader's state. It must exceed the number of

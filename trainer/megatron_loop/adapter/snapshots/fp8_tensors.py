@@ -14,7 +14,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, Source
+from everstep.trainer.megatron_loop.state.snapshot_layout import WEIGHT, Form, Region, Source
 
 INVERSE_SCALE: Final = "scale of FP8 "
 

@@ -27,9 +27,19 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
 )
 from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
 from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
-from everstep.trainer.megatron_loop.broadcasts import Part, broadcast, gather_parts
-from everstep.trainer.megatron_loop.snapshot_layout import WEIGHT, Form, Region, Source, divide
-from everstep.trainer.megatron_loop.state_entries import as_tensors, drop_converted, from_tensors
+from everstep.trainer.megatron_loop.state.broadcasts import Part, broadcast, gather_parts
+from everstep.trainer.megatron_loop.state.snapshot_layout import (
+    WEIGHT,
+    Form,
+    Region,
+    Source,
+    divide,
+)
+from everstep.trainer.megatron_loop.state.state_entries import (
+    as_tensors,
+    drop_converted,
+    from_tensors,
+)
 
 OFFLOADED = "offloaded weight"
 CLIPPED = "clipped weight"

@@ -23,9 +23,13 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
     is_megatron_fsdp,
     is_sharded_otherwise,
 )
-from everstep.trainer.megatron_loop.adapter.mimo import state as mimo_state
 from everstep.trainer.megatron_loop.adapter.reruns.machine import load_spike_history, spike_history
-from everstep.trainer.megatron_loop.adapter.snapshots import additions, audit, delayed_scaling
+from everstep.trainer.megatron_loop.adapter.snapshots import (
+    additions,
+    audit,
+    delayed_scaling,
+    mimo_state,
+)
 from everstep.trainer.megatron_loop.adapter.snapshots.additions import PLAIN, Addition
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import ExternalLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
@@ -37,9 +41,9 @@ from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
     load_random_states,
     random_states,
 )
-from everstep.trainer.megatron_loop.plain_values import from_plain, to_plain
-from everstep.trainer.megatron_loop.restore import SnapshotMismatch
-from everstep.trainer.megatron_loop.snapshot_layout import Source
+from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
+from everstep.trainer.megatron_loop.state.restore import SnapshotMismatch
+from everstep.trainer.megatron_loop.state.snapshot_layout import Source
 
 COUNTERS = (
     "consumed_train_samples",

@@ -15,7 +15,7 @@ from everstep.trainer.megatron_loop.adapter import library, origins
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.errors import StateChanged
+from everstep.trainer.megatron_loop.base.errors import StateChanged
 
 
 class Folders(NamedTuple):

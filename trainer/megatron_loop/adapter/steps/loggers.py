@@ -1,4 +1,4 @@
-"""Connects `trainer.megatron_loop.loggers` to Megatron's TensorBoard and W&B writers."""
+"""Connects `trainer.megatron_loop.metrics.loggers` to Megatron's TensorBoard and W&B writers."""
 
 from __future__ import annotations
 

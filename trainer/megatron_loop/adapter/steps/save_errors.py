@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.steps.joint_writes import Agree, JointWrite
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.joint_writes import Agree, JointWrite
-from everstep.trainer.megatron_loop.save_folder import atomic_trackers
+from everstep.trainer.megatron_loop.state.save_folder import atomic_trackers
 
 
 class SaveErrors:

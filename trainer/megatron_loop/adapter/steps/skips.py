@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import given_flags
+from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _OWN_BATCHES: Final = dict.fromkeys(

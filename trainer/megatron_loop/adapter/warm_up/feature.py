@@ -12,7 +12,7 @@ from everstep.trainer.megatron_loop.adapter.hooks import Feature, Table
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
 from everstep.trainer.megatron_loop.adapter.warm_up.single_step import SingleStep
-from everstep.trainer.megatron_loop.errors import CannotStay
+from everstep.trainer.megatron_loop.base.errors import CannotStay
 
 _BRIDGE = "megatron.bridge.training"
 _FSDP = "megatron.core.distributed.fsdp.src.megatron_fsdp.param_and_grad_buffer"

@@ -11,7 +11,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.errors import Interrupted
+from everstep.trainer.megatron_loop.base.errors import Interrupted
 
 _FLAGS_OFF: Final = (
     *("moe_use_upcycling", "log_straggler", "run_workload_inspector_server"),

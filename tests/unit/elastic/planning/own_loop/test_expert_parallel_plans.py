@@ -15,10 +15,10 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.planning.job_shape import PlacementRules, cluster_devices, preferred_devices
 from everstep.elastic.planning.memory import adoption_problem
+from everstep.elastic.planning.own_loop.expert_moves import moved_atoms
 from everstep.elastic.planning.own_loop.forecast import plans_after, stopped
 from everstep.elastic.planning.own_loop.mirror_ring import with_best_mirror_ring
 from everstep.elastic.planning.own_loop.planner import plan_generation
-from everstep.elastic.protocol.expert_moves import moved_atoms
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.plan_delta import changed, difference
 from everstep.elastic.protocol.topology import Member

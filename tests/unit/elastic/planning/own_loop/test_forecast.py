@@ -25,13 +25,13 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.groups import Coordinate
-from everstep.ntp.model.local_shards import LocalShards
-from everstep.ntp.model.megatron_cpu import prepare
+from everstep.ntp.uneven.model.local_shards import LocalShards
+from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes
 from everstep.trainer.model.job_shape import job_shape as shape_of
-from everstep.trainer.model.metadata import model_metadata
+from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.step.optim import Optimizer, adam_settings
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

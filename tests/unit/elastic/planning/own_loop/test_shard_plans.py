@@ -32,8 +32,8 @@ from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
+from everstep.ntp.layout.reshard_plan import ReshardPlan
 from everstep.ntp.layout.roles import Holders
-from everstep.ntp.reshard.plan import ReshardPlan
 from everstep.trainer.cli.main import app
 
 

@@ -29,8 +29,8 @@ from everstep.trainer.own_loop.checkpoint.torch_metadata import finalize
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
-from everstep.trainer.weights import chunk_file
-from everstep.trainer.weights.chunk_file import (
+from everstep.trainer.weights.own_loop import chunk_file
+from everstep.trainer.weights.own_loop.chunk_file import (
     StateChunk,
     held_chunks,
     read_chunks,

@@ -20,7 +20,7 @@ from everstep.elastic.protocol.messages import Finalize
 from everstep.ntp.layout.geometry import full_layout
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.file import load
-from everstep.trainer.model.metadata import sharded
+from everstep.trainer.model.own_loop.metadata import sharded
 from everstep.trainer.own_loop.checkpoint import saved_job, staging
 from everstep.trainer.own_loop.checkpoint.chunk_digest import box_digest
 from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob, SlotState

@@ -9,7 +9,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.ntp.comm.partial_sums import LARGE, PartialSums, Trace
+from everstep.ntp.uneven.comm.partial_sums import LARGE, PartialSums, Trace
 
 
 def traced(*given: torch.Tensor, again: bool = False) -> Trace:

@@ -13,7 +13,7 @@ from clusters import start
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
 from everstep.elastic.protocol.plan import PendingRerun
-from everstep.ntp.comm.partial_sums import PartialSums
+from everstep.ntp.uneven.comm.partial_sums import PartialSums
 from everstep.trainer.own_loop.rerun.results import StepResult
 from everstep.trainer.own_loop.rerun.runtime import Reruns
 

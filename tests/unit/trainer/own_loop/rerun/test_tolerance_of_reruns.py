@@ -15,7 +15,7 @@ from clusters import start
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
-from everstep.ntp.comm.partial_sums import LARGE, PartialSums
+from everstep.ntp.uneven.comm.partial_sums import LARGE, PartialSums
 from everstep.trainer.own_loop.rerun import runtime
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult
 

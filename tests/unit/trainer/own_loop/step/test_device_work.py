@@ -8,9 +8,9 @@ from benchmarks.device_work import digest_weights
 from benchmarks.gpu_check.watched import covered
 from benchmarks.lib.counting import Counted
 from benchmarks.lib.shapes import tensor_specs
-from everstep.ntp.model.attention import CausalAttention
-from everstep.ntp.model.windows import CACHED, square_norm
-from everstep.trainer.model.provider import definition_of
+from everstep.ntp.uneven.model.attention import CausalAttention
+from everstep.ntp.uneven.model.windows import CACHED, square_norm
+from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

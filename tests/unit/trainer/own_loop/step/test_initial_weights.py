@@ -9,7 +9,7 @@ from xxhash import xxh3_64_intdigest
 
 from benchmarks.lib.shapes import tensor_specs
 from everstep.ntp.layout.model_metadata import EMBEDDING
-from everstep.ntp.model import windows
+from everstep.ntp.uneven.model import windows
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

@@ -17,7 +17,7 @@ from benchmarks.lib.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.atoms import TensorSpec, Update
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
-from everstep.ntp.model.megatron_cpu import prepare
+from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.trainer.own_loop.step.optim import Optimizer
 from everstep.trainer.own_loop.step.shard_state import ShardState
 

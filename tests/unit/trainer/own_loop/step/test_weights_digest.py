@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from benchmarks.lib.shapes import ModelShape, tensor_specs
 from everstep.ntp.layout.geometry import ReplicaLayout
 from everstep.ntp.layout.stages import copied_names, stage_chunks, stage_specs
-from everstep.ntp.model import windows
+from everstep.ntp.uneven.model import windows
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest

@@ -1,0 +1,1 @@
+"""The runtime of a worker on everstep's own loop."""

@@ -1,0 +1,1 @@
+"""Divides gradient buckets and checkpoint files among ranks with uneven shards."""

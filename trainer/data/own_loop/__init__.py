@@ -1,0 +1,1 @@
+"""The data loader of everstep's own loop."""

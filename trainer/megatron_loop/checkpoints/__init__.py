@@ -1,0 +1,1 @@
+"""Follows Megatron's own saves and loads, and handles their failures."""

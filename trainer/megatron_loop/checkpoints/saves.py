@@ -1,0 +1,185 @@
+"""A rank's checkpoint saves: which are pending, which have failed, and the retries of the last one.
+
+While the job trains, a failed save is only reported, and the controller requests another one later.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.protocol.messages import Finalized, SaveFailed
+from everstep.elastic.snapshots import files
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.formatting import duration
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
+from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
+from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.interruption import in_background
+from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
+from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.megatron_loop.watch.watch import Watch
+
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 60.0
+"""The time between two attempts at a last save, which doubles."""
+TIDYING_SECONDS: Final = 30.0
+"""How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
+MOST_REASON_CHARACTERS: Final = 500
+LATE: Final = "late"
+
+
+class Saves:
+    """The saves of this process. Every rank must make the same calls, and gets the same results."""
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        votes: Votes,
+        retained: int | None = None,
+    ) -> None:
+        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self.newest = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
+        """The newest step for which a save was started."""
+        self.unfinalized: list[int] = []
+        """The steps whose saves have neither failed nor been reported as complete."""
+        self.blocked_seconds: dict[int, float] = {}
+        """The time for which each of these saves has blocked training."""
+        self._failed: int | None = None
+        self._outcome = LOST
+        """What the save of the step `_failed` has left."""
+        self._deadline: float | None = None
+        self._folder = SaveFolder(assignment.config.checkpoint.location)
+        self.spike_since: Callable[[], int | None] = lambda: None
+        """Returns the first step of a loss spike that is not over, if there is one."""
+        self._retained = retained
+        self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
+        writing = partial(watch.during, Activity.SAVING)
+        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, self._is_retained))
+        hooks.attach(MostRecent(self._is_in_spike), SaveQueue())
+
+    def begin(self, step: int) -> None:
+        """Record that a save of `step` begins."""
+        self.newest, self._failed = step, None
+        self.unfinalized.append(step)
+        if self._assignment.rank == 0:
+            self._folder.save_begins(step)
+
+    def has_failed(self, step: int) -> bool:
+        """Wait for asynchronous saves, and return whether the latest save of `step` failed."""
+        if library.current().is_saving():
+            with self._watch.during(Activity.SAVING):
+                library.current().wait_for_saves()
+        return self._failed == step
+
+    def retry(self, step: int, save: Callable[[], None]) -> None:
+        """Repeat a failed save until it succeeds, for at most checkpoint.timeout_seconds."""
+        clock, pause = self._assignment.spec.clock, FIRST_PAUSE_SECONDS
+        seconds = self._assignment.config.checkpoint.timeout_seconds
+        self._deadline = self._deadline or clock.now() + seconds
+        while self.has_failed(step):
+            left = self._deadline - clock.now()
+            if self._agree([LATE] * (left <= 0)):
+                self._say(f"Iteration {step + 1} could not be saved within {duration(seconds)}.")
+                return
+            self._say(
+                f"Iteration {step + 1} must be saved before the ranks exit. They keep trying for "
+                f"{duration(left)} (checkpoint.timeout_seconds). Free space in "
+                f"{self._assignment.config.checkpoint.location}, or repair its storage."
+            )
+            with self._watch.during(Activity.SAVING):
+                self._watch.interruption.wait(seconds=min(pause, left))
+            pause = min(2 * pause, LONGEST_PAUSE_SECONDS)
+            if self._outcome == UNTRACKED:
+                self._track(step)
+            else:
+                save()
+
+    def report_finalized(self) -> None:
+        """Tell the controller, in the background, that the pending saves are complete."""
+        for step in self.unfinalized if self._assignment.rank == 0 else ():
+            blocked = self.blocked_seconds.get(step, 0.0)
+            self._reporting.submit(self._report_checkpoint, step, blocked, self._is_in_spike())
+        self.unfinalized, self.blocked_seconds = [], {}
+
+    def close(self) -> None:
+        """Wait until the controller has been told of all complete saves."""
+        self._reporting.shutdown()
+
+    def _is_in_spike(self) -> bool:
+        return self.spike_since() is not None
+
+    def _is_retained(self, iteration: int) -> bool:
+        """Return whether a save must not delete the checkpoint before it, that of `iteration`."""
+        first = self.spike_since()
+        if first is None or not 0 < iteration <= first:
+            return iteration == self._retained
+        self._say(
+            f"The checkpoint of iteration {iteration} is kept for a rollback, because a loss "
+            f"spike has lasted since iteration {first + 1}."
+        )
+        return True
+
+    def _agree(self, words: Collection[str]) -> frozenset[str]:
+        return self._votes.cast("save", words).result().words
+
+    def _track(self, step: int) -> None:
+        """Write only the tracker, since another save would overwrite a complete checkpoint."""
+        with self._watch.during(Activity.SAVING):
+            if self._agree([SAVED] * (self._assignment.rank == 0 and self._folder.track(step))):
+                self._failed = None
+                self.unfinalized.append(step)
+
+    def _record_failure(self, step: int | None, problem: str | None) -> None:
+        assignment, rank = self._assignment, self._assignment.rank
+        what, outcome = "A secondary save", LOST
+        if step is not None:
+            what = f"Saving iteration {step + 1}"
+            (outcome,) = self._agree([self._folder.outcome(step, problem)] if rank == 0 else [])
+            if outcome == SAVED:
+                what, step = f"Iteration {step + 1} is saved, but a write after it", None
+        witness = [str(rank)] * bool(problem)
+        # Rank 0 is asked first, because a list of all ranks is too large to send to each.
+        witnesses = self._agree(witness * (rank == 0)) or self._agree(witness)
+        if rank == min(map(int, witnesses), default=0):
+            reason = (problem or "a write failed")[:MOST_REASON_CHARACTERS]
+            reason = reason.encode(errors="replace").decode()
+            print(f"everstep: WARNING: {what} failed: {reason}", file=sys.stderr)
+            if step is not None:
+                checkpoint = CheckpointId(step, assignment.plan.generation)
+                self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
+        if step is None:
+            return
+        self._failed, self._outcome = step, outcome
+        self.unfinalized = [other for other in self.unfinalized if other != step]
+        if rank == 0 and outcome == LOST:
+            self._folder.save_failed(step)
+        # The others wait for the removal here, where no collective can time out.
+        self._agree(())
+
+    def _report_checkpoint(self, step: int, blocked: float, is_in_spike: bool) -> None:
+        assignment, sizes = self._assignment, list[int]()
+        self._tidy(lambda: sizes.append(self._folder.size(step)))
+        checkpoint = CheckpointId(step, assignment.plan.generation)
+        self._link.send(
+            Finalized(checkpoint, assignment.spec.member, sum(sizes), blocked_seconds=blocked)
+        )
+        # A snapshot on disk may be the last state from before the spike.
+        if not is_in_spike:
+            self._tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
+
+    def _say(self, text: str) -> None:
+        if self._assignment.rank == 0:
+            print(f"everstep: {text}", file=sys.stderr)
+
+    def _tidy(self, work: Callable[[], object]) -> None:
+        """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""
+        self._watch.interruption.wait(in_background(work, "tidying"), seconds=TIDYING_SECONDS)

@@ -1,0 +1,1 @@
+"""Reports each committed step once: to the controller, TensorBoard and W&B."""

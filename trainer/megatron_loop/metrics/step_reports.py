@@ -1,0 +1,244 @@
+"""Reports committed steps to the controller.
+
+Only the last rank is certain to have the loss, and only on its GPU. That rank copies a step's
+metrics to the host during the next step, compares them with the loss curve so far, and sends both
+to the other ranks in their next vote (`votes`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cached_property, partial
+from typing import Any
+
+import msgspec
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+
+from everstep.elastic.protocol.messages import StepDone, StepMetrics
+from everstep.elastic.protocol.recovery_checks import StepResult
+from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.host_copies import HostCopies
+from everstep.trainer.megatron_loop.metrics import loss_history
+from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
+from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
+
+GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
+_NEWS = msgspec.msgpack.Decoder(dict[int, tuple[StepMetrics, Reading]])
+
+
+class StepReports:
+    """The steps that this rank has not yet reported to the controller, oldest first.
+
+    `peak_memory` is this rank's peak GPU memory after its newest step, and `save_seconds` is the
+    time for which saves have blocked it since.
+    """
+
+    def __init__(self, assignment: Assignment, link: AgentLink) -> None:
+        self._assignment, self._link = assignment, link
+        self._waiting: dict[int, Future[StepDone]] = {}
+        self._received: dict[int, tuple[StepMetrics, Reading]] = {}
+        self._has_loss = assignment.rank == assignment.world_size - 1
+        self._curve = LossCurve(assignment.config.spike)
+        self._unsent: dict[int, Reading] = {}
+        self.newest: Reading | None = None
+        """The latest reading that a vote has brought. `spike_since` is of the same step."""
+        self.spike_since: int | None = None
+        self._announced, self.peak_memory = -1, 0
+        self._gauge = MemoryGauge(assignment.plan.generation)
+        self._valid_loss: Tensor | None = None
+        self._valid_seconds = self.save_seconds = 0.0
+        self._stream: torch.cuda.Stream | None = None
+
+    @cached_property
+    def _device(self) -> torch.device:
+        """This rank's GPU. Asking sooner would start CUDA before the script does."""
+        return torch.device("cuda", torch.cuda.current_device())
+
+    @cached_property
+    def _thread(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(1, "figures", torch.cuda.set_device, (self._device.index,))
+
+    @property
+    def unreported(self) -> list[Future[StepDone]]:
+        """The unsent step reports. A snapshot stores them, so restarted ranks can send them."""
+        return list(self._waiting.values())
+
+    @cached_property
+    def _peak_flops(self) -> float | None:
+        """The GPU's peak FLOP/s, which is known only after the script has parsed its flags."""
+        return peak_flops(self._assignment.config, self._device, library.current().arguments())
+
+    def saved_curve(self) -> dict[str, str]:
+        """Return what a snapshot's values must hold for `take_over`."""
+        return {loss_history.LOSS_CURVE: loss_history.encode(self._curve)} if self._has_loss else {}
+
+    def take_over(self, unreported: tuple[StepDone, ...], values: dict[str, Any]) -> None:
+        """Continue the previous ranks' loss curve, and queue the reports that they had not sent.
+
+        The arguments come from the snapshot that this rank has loaded, and are empty without one.
+        """
+        assignment, now = self._assignment, self._assignment.spec.clock.now()
+        if self._has_loss:
+            before = unreported[0].step if unreported else assignment.plan.resume_step
+            saved = values.get(loss_history.LOSS_CURVE, "")
+            loss_history.restore(self._curve, assignment, saved, before)
+        for done in unreported:
+            own = replace(done, member=assignment.spec.member, own_seconds=0.0, memory=None)
+            if assignment.snapshots.folder:
+                # The step may be from an earlier start, whose plans the controller does not know.
+                own = replace(own, generation=assignment.plan.generation, started_at=now, at=now)
+                own = replace(own, peak_memory_bytes=None)
+            self._waiting[done.step] = self._thread.submit(self._judged, own)
+
+    def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
+        """Record an evaluation's loss and duration, to be reported with the next step."""
+        self._valid_loss, self._valid_seconds = next(iter(losses.values()), None), seconds
+
+    def add_save(self, seconds: float) -> None:
+        """Record the time for which a checkpoint save delayed the next step."""
+        self.save_seconds += seconds
+
+    def add(
+        self, step: int, logged: Logged, started_at: float, own_seconds: Callable[[], float]
+    ) -> StepDone:
+        """Queue the report of a finished step, and return a preliminary version of it.
+
+        That version lacks the metrics that are still on the GPU. A background thread adds them, and
+        calls `own_seconds` to get the timing for straggler detection.
+        """
+        assignment, now = self._assignment, self._assignment.spec.clock.now()
+        gpus, peak = gpus_of(assignment.config, assignment.plan), self._peak_flops
+        self.peak_memory = peak_memory(self._device) or 0
+        first = logged.samples.start if assignment.config.train.batch_tolerance else None
+        metrics_with = partial(_metrics, logged, gpus, peak, first)
+        done = StepDone(
+            generation=assignment.plan.generation,
+            member=assignment.spec.member,
+            replica=assignment.place.replica,
+            step=step,
+            step_metrics=metrics_with({}),
+            sharded_digest=None,
+            replicated_digest=None,
+            started_at=started_at,
+            compute_seconds=now - started_at,
+            at=now,
+            valid_seconds=self._valid_seconds,
+            save_seconds=self.save_seconds,
+            peak_memory_bytes=self.peak_memory or None,
+            memory=self._gauge.after_step(self._device, self.peak_memory, len(logged.samples)),
+        )
+        copies = None
+        if self._has_loss:
+            self._stream = self._stream or torch.cuda.Stream()
+            named = {**logged.losses, GRAD_NORM: logged.grad_norm, VALID_LOSS: self._valid_loss}
+            tensors = {name: value for name, value in named.items() if isinstance(value, Tensor)}
+            copies = HostCopies(tensors, self._stream)
+        self._valid_loss, self._valid_seconds, self.save_seconds = None, 0.0, 0.0
+        # Without a policy, a NaN is left to Megatron's checks and to that of the weights.
+        must_be_finite = (
+            assignment.config.rerun.has_policy and bool(logged.losses) and not logged.is_skipped
+        )
+
+        def completed() -> StepDone:
+            metrics = metrics_with(copies.result()) if copies else done.step_metrics
+            whole = replace(done, step_metrics=metrics, own_seconds=own_seconds())
+            return self._judged(whole, must_be_finite=must_be_finite)
+
+        self._waiting[step] = self._thread.submit(completed)
+        return done
+
+    def _judged(self, done: StepDone, *, must_be_finite: bool = False) -> StepDone:
+        """Add a step to the loss curve, and note in its report whether a spike lasts."""
+        if not self._has_loss:
+            return done
+        metrics, curve = done.step_metrics, self._curve
+        point = Point(done.step, metrics.loss, metrics.grad_norm)
+        is_broken = must_be_finite and not math.isfinite(point.loss + point.grad_norm)
+        self._unsent[done.step] = curve.not_finite(point) if is_broken else curve.add(*point)
+        return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
+
+    def result_of(self, step: int) -> StepResult:
+        """Wait for the loss and gradient norm of an unreported step, which the last rank has."""
+        return self._waiting[step].result().step_metrics.as_result(step)
+
+    def news(self) -> Callable[[], bytes]:
+        """Return a function that serializes the step metrics not yet sent to the other ranks."""
+        fresh = {step: done for step, done in self._waiting.items() if step > self._announced}
+        self._announced = max(self._waiting, default=self._announced)
+        return lambda: msgspec.msgpack.encode(
+            {step: (it.result().step_metrics, self._unsent.pop(step)) for step, it in fresh.items()}
+        )
+
+    def receive(self, news: bytes) -> None:
+        """Store the step metrics, such as the loss, that the last rank sent to all other ranks."""
+        for step, (metrics, reading) in _NEWS.decode(news).items():
+            if self.newest is None or step > self.newest.point.step:
+                self._received[step] = metrics, reading
+                self.newest, self.spike_since = reading, metrics.spike_since
+
+    def wait_for_gpu(self) -> None:
+        """Wait until the background thread has stopped using the GPU."""
+        for pending in self._waiting.values():
+            pending.result()
+
+    def close(self) -> None:
+        """End the background thread, once the GPU is idle."""
+        if "_thread" in vars(self):
+            self._thread.shutdown()
+
+    def report(self, committed: int, *, is_saved: bool = False) -> list[tuple[StepDone, Reading]]:
+        """Send the controller the reports of all steps up to `committed`, and return them.
+
+        Steps whose metrics have not arrived yet are reported later. `is_saved` is true if step
+        `committed` is safe in a checkpoint, in which case it may not be in an in-memory snapshot
+        yet.
+        """
+        awaited, reported = self._assignment.reports_for_all, []
+        for step in [step for step in self._received if step <= committed]:
+            (metrics, reading), waiting = self._received.pop(step), self._waiting.pop(step, None)
+            if waiting is not None:
+                done = replace(waiting.result(), step_metrics=metrics, awaited=awaited)
+                is_own = (step, done.generation) == (committed, self._assignment.plan.generation)
+                done = replace(done, is_saved=is_saved and is_own)
+                (self._link.send if awaited else self._link.send_later)(done)
+                reported.append((done, reading))
+        return reported
+
+
+def readings_in(news: bytes) -> list[Reading]:
+    """Return the readings of the steps in a vote's news, oldest first."""
+    return [reading for _, reading in _NEWS.decode(news).values()]
+
+
+def _metrics(
+    logged: Logged, gpus: int, peak: float | None, first: int | None, tensors: dict[str, Tensor]
+) -> StepMetrics:
+    """Return a step's metrics. The loss is the first value that the loss function reports."""
+    values = {name: float(tensor) for name, tensor in tensors.items() if tensor.numel() == 1}
+    norm = values.pop(GRAD_NORM, 0.0)
+    if isinstance(logged.grad_norm, float):
+        norm = logged.grad_norm
+    valid_loss = values.pop(VALID_LOSS, None)
+    losses, samples = list(values.items()), logged.samples
+    return StepMetrics(
+        loss=losses[0][1] if losses else math.nan,
+        grad_norm=math.nan if logged.is_skipped else norm,
+        tokens=logged.tokens,
+        sample_digest=f"{samples.start}-{samples.stop - 1}",
+        valid_loss=valid_loss,
+        loss_scale=logged.loss_scale,
+        learning_rate=logged.learning_rate if isinstance(logged.learning_rate, float) else None,
+        samples=len(samples),
+        metrics=tuple(losses[1:]),
+        first_sample=first,
+        flops=logged.flops,
+        gpus=gpus,
+        peak_flops=peak,
+    )

@@ -1,0 +1,82 @@
+"""Turns the exception that ended a rank's script into a report for the controller."""
+
+from __future__ import annotations
+
+import traceback
+
+from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.checkpoint.retries import StorageUnreadable
+from everstep.elastic.faults.in_worker import InjectedFault
+from everstep.elastic.planning.megatron.verdicts import judge_restore
+from everstep.elastic.protocol.messages import (
+    CheckpointRefused,
+    ConnectionLost,
+    GuestsRefused,
+    Quiesced,
+    RecoveryChecked,
+    ScriptRaised,
+    WorkerMessage,
+)
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.elastic.snapshots.client import SnapshotLost
+from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import (
+    Dismissed,
+    GuestUnfit,
+    Paused,
+    StateChanged,
+    describe,
+    is_lost_peer,
+)
+from everstep.trainer.megatron_loop.base.variables import RendezvousLost
+from everstep.trainer.megatron_loop.snapshots.snapshots import WeightsNotFinite
+from everstep.trainer.script.tracebacks import is_device_error, users_frames
+
+MOST_FRAMES = 12
+
+
+def ends_worker(error: BaseException) -> bool:
+    """Return whether the rank must die of `error`, so that its agent examines the GPU."""
+    return is_device_error(error) or isinstance(error, InjectedFault)
+
+
+def report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage | None:
+    """Return the report for an exception in `step`, or None for a dismissed guest."""
+    generation, member = assignment.plan.generation, assignment.spec.member
+    if isinstance(error, Dismissed):
+        return None
+    if isinstance(error, Paused):
+        return Quiesced(generation, member, None, False, 0.0)
+    if isinstance(error, StateChanged) and not assignment.config.megatron.is_trusted:
+        # The full job may still load the snapshot, which would save its committed steps.
+        is_full = assignment.has_all_replicas
+        kind = RecoveryKind.SAME_LAYOUT if is_full else RecoveryKind.FEWER_REPLICAS
+        plan = assignment.snapshots
+        verdicts = judge_restore(kind, str(error), plan.verdicts, is_in_place=plan.in_place)
+        return RecoveryChecked(generation, member, verdicts)
+    if isinstance(error, GuestUnfit):
+        return GuestsRefused(generation, member, str(error))
+    if isinstance(error, StorageUnreadable):
+        wanted = assignment.plan.checkpoint or CheckpointId(assignment.plan.resume_step - 1, 0)
+        return CheckpointRefused(generation, member, wanted, str(error), is_damaged=False)
+    if isinstance(error, CheckpointUnusable):
+        assert assignment.plan.checkpoint is not None
+        return CheckpointRefused(generation, member, assignment.plan.checkpoint, describe(error))
+    if (
+        isinstance(error, SnapshotLost)
+        and assignment.snapshots.folder
+        and assignment.snapshots.restore
+    ):
+        # No agent holds this snapshot, so no agent would report the damage.
+        on_disk = CheckpointId(
+            assignment.snapshots.restore.step, assignment.snapshots.restore.generation
+        )
+        return CheckpointRefused(generation, member, on_disk, describe(error), Tier.LOCAL)
+    frames = users_frames(error)
+    if is_lost_peer(error) or isinstance(error, RendezvousLost):
+        return ConnectionLost(generation, member, describe(error))
+    lines = traceback.format_list(frames[-MOST_FRAMES:])
+    shown = "".join(["Traceback (most recent call last):\n", *lines, describe(error)])
+    step = error.step if isinstance(error, WeightsNotFinite) else step
+    return ScriptRaised(generation, member, step, describe(error), shown)

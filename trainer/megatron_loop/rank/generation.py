@@ -1,0 +1,225 @@
+"""What a rank has for as long as one plan lasts: its world, batch split, votes and snapshots.
+
+`prepare` only opens connections, so it does not disturb a generation that still trains. `activate`
+hooks into Megatron, `running` surrounds the rest of the script, and `close` takes the hooks out
+again. The watch's `interruption` may end any of this at any moment, and `soundness` explains why
+that spoils nothing.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import sys
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+
+import torch
+
+from everstep.elastic.faults.in_worker import InjectedFault
+from everstep.elastic.protocol.deferral import Deferral
+from everstep.elastic.run_files.script_output import LEAVES, mark_of
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.trainer.config.megatron_checks import ignored_tolerance
+from everstep.trainer.megatron_loop.adapter import features, hooks, library
+from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
+from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
+from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import (
+    CannotStay,
+    GuestUnfit,
+    describe,
+    is_lost_peer,
+)
+from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.megatron_loop.rank.global_batch import divide_global_batch
+from everstep.trainer.megatron_loop.rank.steps import Steps
+from everstep.trainer.megatron_loop.rank.worlds import World
+from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
+from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck, GuestExchange
+from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import GuestRendezvous
+from everstep.trainer.megatron_loop.reduced_tp.guest_reruns import GuestReruns
+from everstep.trainer.megatron_loop.snapshots import pinned_buffers
+from everstep.trainer.megatron_loop.votes.soundness import Soundness
+from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.process.gpu_metrics import forget_peak_memory
+from everstep.trainer.script.tracebacks import is_device_error
+
+
+def install_hooks(*, is_bridge: bool) -> None:
+    """Patch the script's Megatron, once for all generations of this process."""
+    if is_bridge:
+        library.use(Bridge())
+    # This node may have another Megatron than the machine that read the script's flags.
+    for note in features.check():
+        print(f"everstep: {note}")
+    hooks.install(features.in_order())
+
+
+def prepare(assignment: Assignment, link: AgentLink, watch: Watch) -> Generation:
+    """Connect to the other ranks of a plan, and return this rank's part in it."""
+    return (_InGuest if assignment.guest else _InFullReplica)(assignment, link, watch)
+
+
+class Generation(ABC):
+    """A rank's part in one plan. `link` and `watch` belong to the process."""
+
+    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
+        self._assignment, self._link, self._watch = assignment, link, watch
+        self._interruption = watch.interruption
+        self._world, self._resources = World(assignment, self._interruption), ExitStack()
+
+    def activate(self) -> None:
+        """Make this process the plan's rank. Any earlier generation must be closed."""
+        self._resources.callback(self._watch.detach)
+        self._resources.callback(hooks.detach_all)
+        assignment = self._assignment
+        # What the script prints from then on may be about garbage.
+        mark = mark_of(assignment.rank, assignment.plan.generation, LEAVES)
+        self._interruption.then(lambda: sys.stdout.write(f"{mark}\n"))
+        if assignment.guest or assignment.snapshots.restore is None:
+            # Guests take no snapshots, and loading a checkpoint needs host memory of its own.
+            pinned_buffers.release()
+        forget_peak_memory()
+        is_updated = assignment.snapshots.command is not None
+        hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
+        if assignment.plan.left_out:
+            hooks.attach(Skips(assignment.plan.left_out))
+        self._attach()
+        self._watch.attach()
+
+    @abstractmethod
+    def running(self) -> AbstractContextManager[None]:
+        """Return the context in which the rest of the script runs, and which handles its end."""
+
+    @abstractmethod
+    def receive(self, message: Received) -> None:
+        """Handle a message from the node's agent. This runs in the connection's thread."""
+
+    def close(self) -> None:
+        """Release all that belongs to the plan, once the GPU is idle. Raises CannotStay."""
+        self._interruption.set()
+        try:
+            self._resources.close()
+        except CannotStay:
+            raise
+        except Exception as error:
+            raise CannotStay(f"ending its plan raised {describe(error)}") from error
+
+    @abstractmethod
+    def _attach(self) -> None:
+        """Attach the hooks for this rank's role."""
+
+    def _meet_guests(self, store: SignedStore) -> GuestRendezvous:
+        if why := features.why_no_guests():
+            raise GuestUnfit(why)
+        rendezvous = GuestRendezvous(store, self._assignment)
+        self._resources.callback(rendezvous.close)
+        return rendezvous
+
+
+class _InFullReplica(Generation):
+    """A rank of a replica at full TP, which has optimizer state and takes snapshots."""
+
+    def _attach(self) -> None:
+        assignment, link, watch = self._assignment, self._link, self._watch
+        self._check_same_features()
+        # A job file or an update may have set it without the launcher's notes.
+        if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
+            print(warning)
+        soundness = Soundness(assignment, self._world.store, self._interruption)
+        guests = GuestCheck(assignment, link)
+        if assignment.plan.guests:
+            rendezvous = self._meet_guests(self._world.store_for_guests())
+            replicas = divide_global_batch(assignment)
+            guests = GuestExchange(assignment, link, rendezvous, replicas, soundness)
+        elif not (assignment.has_all_replicas and Deferral.of(assignment.snapshots).is_exact):
+            divide_global_batch(assignment)
+        hooks.attach(Phases(assignment.spec.token))
+        if assignment.rank == 0:
+            hooks.attach(BatchRecorder(assignment))
+        votes = self._world.votes(soundness.of_launched_work)
+        self._resources.callback(votes.close)
+        self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
+
+    def _check_same_features(self) -> None:
+        """Raise if this rank would skip votes that rank 0 casts, or the other way round."""
+        store, own = self._world.store, features.joint_features()
+        if self._assignment.rank == 0:
+            store.set("features", own.encode())
+        elif own != (first := store.get("features").decode()):
+            raise RuntimeError(
+                f"This node's Megatron supports other features ({own}) than rank 0's ({first}). "
+                "Install the same Megatron on all nodes."
+            )
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        try:
+            yield
+        except torch.OutOfMemoryError as error:
+            if not self._assignment.plan.guests:
+                raise
+            # The GPU is not to blame, and without the buffers for guests the job may fit.
+            why = f"a full replica that serves guests raised {describe(error)}"
+            raise GuestUnfit(why) from None
+        # The script may have caught the error of an aborted collective, and returned.
+        self._interruption.check()
+        self._resources.callback(_refuse_to_stay)
+        _exit_as_python_does()
+        self._steps.script_ended()
+
+    def receive(self, message: Received) -> None:
+        self._steps.receive(message)
+
+
+class _InGuest(Generation):
+    """A rank of a replica at reduced TP, which only computes gradients."""
+
+    def _attach(self) -> None:
+        assignment, store = self._assignment, self._world.store_for_guests()
+        rendezvous, replicas = self._meet_guests(store), divide_global_batch(assignment)
+        soundness = Soundness(assignment, store, self._interruption)
+        votes = self._world.votes(soundness.of_launched_work)
+        self._resources.callback(votes.close)
+        reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
+        self._guest = GuestRank(
+            assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns
+        )
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        try:
+            yield
+            raise RuntimeError("the script ended without training")
+        except (Exception, SystemExit) as error:
+            self._interruption.check()
+            # The full replicas may be able to do what this guest cannot.
+            is_unfit = not self._guest.has_computed and not is_device_error(error)
+            if is_lost_peer(error) or isinstance(error, InjectedFault):
+                raise
+            if is_unfit or isinstance(error, torch.OutOfMemoryError):
+                traceback.print_exc()
+                why = f"a guest at TP{self._assignment.degree} raised {describe(error)}"
+                raise GuestUnfit(why) from None
+            raise
+
+    def receive(self, message: Received) -> None:
+        """Do nothing, because a guest takes its orders from rank 0."""
+
+
+def _refuse_to_stay() -> None:
+    raise CannotStay("its script has ended, and Python's exit handlers have run")
+
+
+def _exit_as_python_does() -> None:
+    """Wait for the GPU, and close files and loggers as the interpreter would at exit."""
+    torch.cuda.synchronize()
+    atexit._run_exitfuncs()
+    gc.collect()
+    sys.stdout.flush()

@@ -1,0 +1,334 @@
+"""The process of a rank, with all that lasts as long as it does. `generation` has the rest.
+
+The script starts as under torchrun, and everstep hooks into Megatron once that is imported. If a
+standby could not preload it, the process has not even loaded torch by then, which is why this
+module imports the rest of everstep so late. Only the script and its imports start CUDA.
+
+A rank never exits by itself. When it has finished or cannot continue, it reports that and waits, so
+its peers see no broken connection, and any exit is a failure, except with `PRELOAD_UNFIT`. Then its
+worker either kills it, or lets it undo the script and run it again for the next plan.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import replace
+from functools import cache, partial
+from multiprocessing.connection import Connection
+from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
+
+from setproctitle import setproctitle
+
+from everstep.elastic.protocol.messages import ConnectionLost, Left, Quiesce
+from everstep.elastic.run_files.output import survive_stalled_output
+from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
+from everstep.elastic.worker.link import AgentLink, Assigned, Received
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, MEGATRON_LOOP, when_imported
+from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
+from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
+from everstep.trainer.megatron_loop.base import variables
+from everstep.trainer.megatron_loop.base.assignment import Assignment, Assignments, Gpu, WarmUp
+from everstep.trainer.megatron_loop.rank.inbox import Inbox
+from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
+from everstep.trainer.megatron_loop.warm_up.run import warm_up
+from everstep.trainer.script import snapshot
+
+if TYPE_CHECKING:
+    from everstep.trainer.megatron_loop.rank.generation import Generation
+    from everstep.trainer.megatron_loop.watch.watch import Watch
+
+PRELOAD_UNFIT: Final = 213
+"""The exit code with which a rank asks its worker to start it again, with nothing preloaded."""
+
+
+class Rank:
+    """A process's GPU, heartbeats, link to the agent and patches of Megatron.
+
+    None of them depends on a plan. `preloaded` has the script's imports that were made in advance.
+    """
+
+    def __init__(self, worker: Connection, gpu: Gpu, preloaded: Sequence[snapshot.Import]) -> None:
+        self._link, self._gpu, self._preloaded = AgentLink(worker), gpu, preloaded
+        self._assignments, self._inbox = Assignments(self._link), Inbox()
+        self._runs, self._data = ScriptRuns(), KeptData()
+        self._watch: Watch | None = None
+        self._generation: Generation | None = None
+        self._error: BaseException | None = None
+        """What ended the script. Its frames hold tensors that other streams may still use."""
+        self._visible_index: int | None = None
+        """The index by which CUDA knows the GPU, once the hooks are installed."""
+
+    def set_variables(self, assignment: Assignment) -> bool:
+        """Set torchrun's variables, or report that the ranks cannot meet and return False."""
+        try:
+            variables.set_variables(assignment, self._gpu.index)
+        except variables.RendezvousLost as error:
+            generation, member = assignment.plan.generation, assignment.spec.member
+            self._link.send(ConnectionLost(generation, member, str(error)))
+            return False
+        return True
+
+    def run(self, assignment: Assignment) -> NoReturn:
+        """Be the rank of a plan whose variables are set, and then that of any later plans."""
+        _set_up_process()
+        if assignment.config.megatron.may_stay:
+            when_imported("torch", partial(self._pool_communicators, assignment))
+        self._take_part(assignment)
+        self._follow_plans(self._leave(assignment))
+
+    def warm_up(self, order: WarmUp) -> NoReturn:
+        """Run the script alone as a spare, and then be the rank of any plans that need one."""
+        _set_up_process()
+        why_not = warm_up(order.config, self._gpu.index, partial(self._run_alone, order))
+        self._runs.accept_patches()
+        self._follow_plans(why_not)
+
+    def wait_to_be_killed(self) -> NoReturn:
+        """Keep the rank's connections open until its worker ends it."""
+        while True:
+            threading.Event().wait()
+
+    def _follow_plans(self, why_not: str) -> NoReturn:
+        from everstep.trainer.megatron_loop.snapshots import pinned_buffers
+
+        while not why_not:
+            self._link.send(Left())
+            self._gpu, assignment = self._assignments.next(as_spare=pinned_buffers.release)
+            self._pool_communicators(assignment)
+            if self.set_variables(assignment):
+                self._take_part(assignment)
+            why_not = self._leave(assignment)
+        print(f"everstep: This process cannot be used again, because {why_not}.", flush=True)
+        self._link.send(Left(why_not))
+        self.wait_to_be_killed()
+
+    def _take_part(self, assignment: Assignment) -> None:
+        """Run the script as the rank of a plan, and report how it ended.
+
+        Only GPU and memory errors, which also end the worker, are raised.
+        """
+        setproctitle(assignment.title)
+        how = RESTARTS if assignment.snapshots.holders else STARTS
+        print(mark_of(assignment.rank, assignment.plan.generation, how))
+        activity = Activity.AWAITING_PLAN
+        try:
+            with ExitStack() as ending:
+                self._run_with_hooks(
+                    assignment, lambda: ending.enter_context(self._join(assignment).running())
+                )
+        except BaseException as error:
+            self._error = error
+            activity = self._report(error, assignment)
+        sys.stdout.flush()
+        if self._watch is not None:
+            self._watch.show(activity)
+
+    def _report(self, error: BaseException, assignment: Assignment) -> Activity:
+        """Report the error that ended the script, and return what the rank waits for now."""
+        from everstep.trainer.megatron_loop.rank import error_reports
+
+        # After an abort, the script may raise anything.
+        if self._watch is not None and self._watch.interruption.has_come:
+            return Activity.AWAITING_PLAN
+        if error_reports.ends_worker(error):
+            raise error
+        step = self._watch.step if self._watch else assignment.plan.resume_step
+        if report := error_reports.report_of(error, assignment, step):
+            self._link.send(report)
+            return Activity.AWAITING_PLAN
+        # If the full replicas hang now, the health monitor must see that all ranks wait.
+        return Activity.AWAITING_STEP
+
+    def _leave(self, assignment: Assignment) -> str:
+        """Wait for the end of the plan, and return why the process cannot stay, or ""."""
+        from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
+        from everstep.trainer.megatron_loop.communicators import keeper
+
+        self._inbox.wait_for(partial(_ends_plan, assignment=assignment))
+        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
+        # A script that raised while a pause was pending may still have collectives to abort.
+        self._interrupt()
+        try:
+            keeper.settle()
+            self._error = None
+            self._inbox.close()
+            if self._generation is not None:
+                self._generation.close()
+                self._generation = None
+            self._runs.undo()
+        except CannotStay as error:
+            return str(error)
+        except Exception as error:
+            traceback.print_exc()
+            return f"leaving the script raised {describe(error)}"
+        return ""
+
+    def _run_alone(self, order: WarmUp, join: Callable[[], object]) -> None:
+        try:
+            self._run_with_hooks(order, join)
+        except BaseException as error:
+            from everstep.trainer.megatron_loop.base.errors import Interrupted
+
+            if not isinstance(error, Interrupted):
+                raise
+            self._error = error
+        import torch
+
+        torch.cuda.synchronize()
+        self._error = None
+        if torch.distributed.is_initialized():
+            torch.distributed.destroy_process_group()
+        self._runs.undo()
+
+    def _pool_communicators(self, assignment: Assignment) -> None:
+        from everstep.trainer.megatron_loop.communicators import keeper
+
+        def stop(quiesce: Quiesce) -> None:
+            self._interrupt()
+            keeper.stop(quiesce)
+
+        with self._first_setup():
+            keeper.begin(assignment)
+        self._on_interruption(assignment, stop)
+
+    def _run_with_hooks(self, order: Assignment | WarmUp, join: Callable[[], object]) -> None:
+        """Run the script, and call `join` as soon as Megatron's loop is imported and hooked."""
+        megatron = order.config.megatron
+        loop = BRIDGE_LOOP if megatron.bridge else MEGATRON_LOOP
+        preloaded, self._preloaded = self._preloaded, ()
+        # The hooks import more of a preloaded Megatron, before the script can point to it.
+        conditions = partial(preloading.conditions_of, preloaded[-1]) if preloaded else nullcontext
+        with conditions():
+            when_imported(loop, partial(self._install, order))
+        preloading.set_cuda_variables(preloaded)
+        if megatron.may_stay and (script := order.config.script.called):
+            self._runs.begin(script.module)
+        with conditions():
+            when_imported(loop, join)
+        with preloading.checking_imports(preloaded, _start_again):
+            _run_script(order)
+        if self._visible_index is None:
+            raise RuntimeError(f"The script ended without importing {loop}.")
+
+    def _install(self, order: Assignment | WarmUp) -> None:
+        """Create whatever the process needs only once, and does not have yet."""
+        from everstep.trainer.megatron_loop.adapter import hooks
+        from everstep.trainer.megatron_loop.rank.generation import install_hooks
+        from everstep.trainer.megatron_loop.watch.watch import Watch
+
+        if self._watch is None:
+            with self._first_setup():
+                is_first = self._visible_index is None
+                index = _local_rank() if self._visible_index is None else self._visible_index
+                if isinstance(order, Assignment):
+                    self._watch = Watch(replace(self._gpu, index=index), order, self._link)
+                if is_first:
+                    install_hooks(is_bridge=order.config.megatron.bridge)
+                    self._listen()
+                self._visible_index = index
+        elif isinstance(order, Assignment):
+            self._watch.follow(self._gpu, order)
+        if order.config.megatron.may_stay:
+            hooks.attach(self._data)
+            full = order.config.parallel.tensor
+            self._runs.use_degree(order.degree if isinstance(order, Assignment) else full)
+
+    def _first_setup(self) -> AbstractContextManager[None]:
+        """Keep a block's changes if the script may be running, as it is when it imports Megatron.
+
+        A warm spare sets up between two runs, and the other ranks would wait for the comparison.
+        """
+        return self._runs.lasting() if self._visible_index is None else nullcontext()
+
+    def _listen(self) -> None:
+        """Start to read the agent's messages, which have waited in the socket until now."""
+        assign = self._link.on_assigned
+
+        def begin_plan(assigned: Assigned) -> None:
+            self._inbox = Inbox()
+            assign(assigned)
+
+        self._link.on_assigned = begin_plan
+        self._link.start(lambda message: self._inbox.put(message))
+
+    def _join(self, assignment: Assignment) -> Generation:
+        from everstep.trainer.megatron_loop.rank.generation import prepare
+
+        assert self._watch is not None
+        interruption = self._watch.interruption
+        # The plan may have ended before the watch began to follow it.
+        self._on_interruption(assignment, lambda _: interruption.set())
+        self._inbox.deliver_to(self._watch.receive)
+        interruption.check()
+        self._generation = prepare(assignment, self._link, self._watch)
+        self._generation.activate()
+        self._inbox.deliver_to(self._generation.receive)
+        return self._generation
+
+    def _interrupt(self) -> None:
+        """Stop trusting the plan's results. This must precede any abort, which can spoil them."""
+        if self._watch is not None:
+            self._watch.interruption.set()
+
+    def _on_interruption(self, assignment: Assignment, act: Callable[[Quiesce], None]) -> None:
+        def receive(message: Received) -> None:
+            if _ends_plan(message, assignment) and message.urgent:
+                act(message)
+
+        self._inbox.deliver_to(receive)
+
+
+def _ends_plan(message: Received, assignment: Assignment) -> TypeGuard[Quiesce]:
+    """Return whether a message ends the plan, and lets its ranks keep their processes."""
+    return (
+        isinstance(message, Quiesce)
+        and message.in_place
+        and message.generation > assignment.plan.generation
+    )
+
+
+def _set_up_process() -> None:
+    survive_stalled_output()
+    # The job's output follows the log, and a rank may be killed at any time.
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    outlive_managers_signals()
+    when_imported("torch", _default_to_own_gpu)
+
+
+def _default_to_own_gpu() -> None:
+    """Select the rank's GPU as soon as CUDA starts, since GPU 0 may be the one that has failed."""
+    from torch import cuda
+
+    from everstep.trainer.megatron_loop.communicators.c10d import run_barriers_on
+
+    run_barriers_on(cache(_local_rank))
+    # `set_device` would create the context, before the script has set all of its variables.
+    cuda._lazy_call(lambda: cuda._maybe_exchange_device(_local_rank()))
+
+
+def _local_rank() -> int:
+    """Return the index of the rank's GPU, even if a wrapper or the script has hidden the others."""
+    is_alone = "," not in os.environ.get("CUDA_VISIBLE_DEVICES", ",")
+    return 0 if is_alone else int(os.environ["LOCAL_RANK"])
+
+
+def _start_again(why: str) -> NoReturn:
+    print(f"everstep: Recoveries must wait for Megatron's import, because {why}.", flush=True)
+    os._exit(PRELOAD_UNFIT)
+
+
+def _run_script(order: Assignment | WarmUp) -> None:
+    script = order.config.script.called
+    assert script is not None
+    try:
+        snapshot.run_command(script)
+    except SystemExit as exit:
+        if exit.code:
+            raise

@@ -1,0 +1,105 @@
+"""A rank's part in the check of a recovery, which comes before Megatron logs or saves the step.
+
+`elastic.controller.megatron.recovery_checks` chooses the step, and
+`elastic.planning.megatron.verdicts` judges its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from everstep.elastic.planning.megatron.verdicts import Evidence, differs, judge
+from everstep.elastic.protocol.messages import RecoveryChecked
+from everstep.elastic.protocol.recovery_checks import (
+    Check,
+    Outcome,
+    RecoveryKind,
+    StepResult,
+    why_ruled_out,
+    why_unusable,
+)
+from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.megatron_loop.adapter import repeatability
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.megatron_loop.watch.watch import Watch
+
+
+class RecoveryCheck:
+    """Carries out the check that a plan asks for, if any. Create it before the data loaders."""
+
+    def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, votes: Votes) -> None:
+        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self._check = assignment.snapshots.check
+        self._verdicts = {verdict.kind: verdict for verdict in assignment.snapshots.verdicts}
+        self._data = repeatability.TrainingData()
+        if self._check is not None:
+            self._data.find()
+
+    @property
+    def doubts_snapshots(self) -> bool:
+        """Whether the next ranks would not load a snapshot, so that a pause needs a checkpoint."""
+        return bool(why_ruled_out(RecoveryKind.SAME_LAYOUT, self._verdicts.values()))
+
+    @property
+    def may_repeat_last_step(self) -> bool:
+        """Whether a pause leaves its step uncommitted, for the next plan to check itself by."""
+        return self._assignment.has_all_replicas
+
+    @property
+    def why_no_snapshots(self) -> str:
+        """The reason why snapshots are useless, once no check can clear them any more, or ""."""
+        if self._check is not None:
+            return ""
+        return why_unusable(RecoveryKind.SAME_LAYOUT, self._verdicts.values())
+
+    def training_begins(self) -> None:
+        """Give a second attempt other random numbers, if the layout has changed them anyway.
+
+        The two attempts then differ if the step is random in a way that no flag shows.
+        """
+        check = self._check
+        earlier = self._verdicts.get(check.kind) if check and check.has_other_layout else None
+        if earlier and earlier.outcome is Outcome.RETRIED:
+            repeatability.advance_generators()
+
+    def step_computed(
+        self, step: int, result_of: Callable[[int], StepResult], state: TrainingState
+    ) -> None:
+        """Judge the step if it is the one to check. If it must be abandoned, this never returns."""
+        assignment, check = self._assignment, self._check
+        if check is None or (check.known is not None and step < check.known.step):
+            return
+        self._check = None
+        if check.known is not None and step > check.known.step:
+            check = Check(check.kind, reentry=check.reentry)
+        verdicts = judge(
+            check,
+            self._gather(check, lambda: result_of(step), state),
+            assignment.snapshots.verdicts,
+            is_trusted=assignment.config.megatron.protection == "trusted",
+        )
+        self._verdicts |= {verdict.kind: verdict for verdict in verdicts}
+        if assignment.reports_for_all:
+            generation, member = assignment.plan.generation, assignment.spec.member
+            self._link.send(RecoveryChecked(generation, member, verdicts))
+        if verdicts[0].stops_ranks:
+            self._watch.await_end()
+
+    def _gather(
+        self, check: Check, own_result: Callable[[], StepResult], state: TrainingState
+    ) -> Evidence:
+        """Share the last rank's result, and what any rank knows against it, among all ranks."""
+        ballot = [audit.problem()], lambda: msgspec.msgpack.encode(own_result())
+        vote = self._votes.cast("check", *ballot).result()
+        result = msgspec.msgpack.decode(vote.news, type=StepResult)
+        seen = Evidence(result, repeatability.precision(), defect=max(vote.words))
+        why = repeatability.why_model_is_random(state.model) if check.has_other_layout else ""
+        if not why and differs(check, result, seen.precision):
+            why = self._data.why_random()
+        reasons = self._votes.cast("randomness", [why]).result().words
+        return seen._replace(why_random=max(reasons))

@@ -1,0 +1,565 @@
+"""The work that everstep does between the steps of Megatron's loop: snapshots, votes and saves.
+
+A snapshot is taken at the very end of a step, after the step's evaluation and save. If a failure
+interrupts either of them, the step has no snapshot, and is redone together with both.
+`snapshot_schedule` chooses the steps that get one, and commits it by the ranks' votes. The same
+votes decide after which step all ranks save a checkpoint, exit, or pause for a new plan.
+
+They also bring each step's loss, one step late. If the user's policy objects to it, the step's
+snapshot is withheld, and the ranks abandon both steps. Only a save waits for the loss at once.
+"""
+
+from __future__ import annotations
+
+import atexit
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from everstep.elastic.protocol.messages import (
+    Quiesce,
+    RecoveryPhase,
+    SaveRequested,
+    ScriptEnded,
+)
+from everstep.elastic.run_files.script_output import TRAINS, mark_of
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import features, hooks
+from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
+from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.adapter.steps.finished_data import (
+    FinishedData,
+)
+from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
+from everstep.trainer.megatron_loop.adapter.steps.loop import Logged, MegatronLoop
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import Paused
+from everstep.trainer.megatron_loop.checkpoints.loading import (
+    check_load,
+    chosen_iteration,
+    move_skipped,
+    prepare_load,
+)
+from everstep.trainer.megatron_loop.checkpoints.saves import Saves
+from everstep.trainer.megatron_loop.communicators import keeper
+from everstep.trainer.megatron_loop.metrics.loggers import Loggers
+from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, readings_in
+from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
+from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
+from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
+from everstep.trainer.megatron_loop.reruns.reruns import Reruns
+from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
+from everstep.trainer.megatron_loop.snapshots.resume import Resume
+from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
+from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
+from everstep.trainer.megatron_loop.votes.votes import Result, Votes
+from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.numerics.loss_curve import Reading
+
+SAVE, EXIT, PAUSE = "save", "exit", "pause"
+AUDIT_STEPS = 32
+"""The first interval between two searches for a fork's own state. It then keeps doubling."""
+
+
+class _Withheld(Exception):
+    """Keeps the snapshot of a suspect step from reaching the agent."""
+
+
+class Steps:
+    """The hooks that run between Megatron's steps to take snapshots and save checkpoints.
+
+    The hooks also run the votes in which the ranks agree on when to do so. Ranks of reduced-TP
+    replicas do not use this class. The class implements `adapter.steps.loop.Listener`. Create it
+    before the script runs, and close `resources` when the plan has ended.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        votes: Votes,
+        guests: GuestCheck,
+        resources: ExitStack,
+    ) -> None:
+        self._assignment, self._link, self._watch, self._guests = assignment, link, watch, guests
+        self._interruption, self._may_stay = watch.interruption, assignment.config.megatron.may_stay
+        self._resources = resources
+        self._loggers = Loggers(
+            assignment.logs / "loggers", self._interruption if self._may_stay else None
+        )
+        resources.callback(self._loggers.plan_ends)
+        if assignment.rank == assignment.world_size - 1:
+            hooks.attach(LoggerHooks(self._loggers))
+            atexit.register(self._loggers.close)
+            resources.callback(atexit.unregister, self._loggers.close)
+        # Megatron measures --exit-duration-in-mins by the wall clock.
+        spec = assignment.spec
+        job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
+        loop = BridgeLoop if assignment.config.megatron.bridge else MegatronLoop
+        self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
+        self._reports = StepReports(assignment, link)
+        resources.callback(self._reports.close)
+        self._state: TrainingState
+        self._snapshots: Snapshots | None = None
+        self.votes = votes
+        self._vote: Future[Result] | None = None
+        self._votes_cast = 0
+        self.step_began = self._evaluation_began = 0.0
+        self._done = assignment.plan.resume_step - 1
+        """The newest step that is done."""
+        self._schedule = SnapshotSchedule(
+            assignment, link, watch, votes, lambda: self._done, self._small_state, self._proof
+        )
+        # The link's thread sets these two.
+        self._save_request, self._wants_pause = assignment.save_request, False
+        self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
+        resources.callback(self._saves.close)
+        self._saves.spike_since = lambda: self._reports.spike_since
+        self._owes_checkpoint = self._has_trained = self._is_retrying = False
+        self._is_between_steps = False
+        self._can_read_state = True
+        self._is_loading = self._has_begun = False
+        self._own = OwnState(self.do_without_snapshots)
+        resources.callback(self._own.close)
+        self._next_audit = 0
+        self._resume: Resume | None = None
+        """The recovery from a snapshot, until its first step begins."""
+        if assignment.snapshots.restore is not None:
+            self._resume = Resume(assignment, votes, self._own, self._interruption)
+            resources.callback(self._resume.close)
+        self._check = RecoveryCheck(assignment, link, watch, votes)
+        hooks.attach(self._loop)
+        prepare_load(assignment, self._load_early)
+        self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
+        why = assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
+        self._schedule.rule_out(why, reports=assignment.rank == 0)
+
+    def receive(self, message: Received) -> None:
+        """Handle a message from the node's agent. This runs in the connection's thread."""
+        if isinstance(message, SaveRequested):
+            self._save_request = message
+        elif isinstance(message, Quiesce):
+            self._wants_pause = True
+
+    def do_without_snapshots(self, why: str) -> None:
+        """Recover from checkpoints from now on, as `SnapshotSchedule.give_up` describes."""
+        self._schedule.give_up(why)
+
+    # The start.
+
+    def _load_early(self, state: TrainingState) -> None:
+        assert self._resume is not None
+        self._begin_loading(state)
+        self._resume.load_early(state)
+
+    def _begin_loading(self, state: TrainingState) -> None:
+        self._state = state
+        if not self._is_loading:
+            self._is_loading = True
+            self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
+            self._watch.show(Activity.RESHARD)
+            self._check_megatron()
+
+    def model_built(self, state: TrainingState) -> None:
+        """Load the in-memory snapshot, if the controller chose one to resume from."""
+        assignment = self._assignment
+        self._watch.time_model(state.model)
+        self._begin_loading(state)
+        # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
+        torch.cuda.synchronize()
+        if self._resume is None:
+            self._reports.take_over((), {})
+        else:
+            index = self._resume.load(state)
+            self._reports.take_over(index.unreported, self._resume.values)
+            # A snapshot on disk may be from an earlier start, whose time is not part of this step.
+            if not assignment.snapshots.folder:
+                self._reports.add_save(index.save_seconds)
+            self._owes_checkpoint = index.owes_checkpoint
+            if index.owes_checkpoint:
+                hooks.attach(FinishedData())
+        check_load(assignment, state.iteration)
+        self._done = state.iteration - 1
+        self._guests.state_loaded(state)
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
+
+    def training_begins(self) -> None:
+        """Set up the in-memory snapshots of the training state before the first step.
+
+        A recovery takes no snapshot of the state that it has loaded. The agents keep the loaded one
+        until the ranks have committed a later step.
+        """
+        assignment = self._assignment
+        self._confirm_resume()
+        self._state.optimizer.find_again()
+        move_skipped(assignment, self._done + 1)
+        self._snapshots = self._schedule.start(
+            self._state.optimizer, self._loggers, self._resources
+        )
+        hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
+        if self._resume is not None:
+            self._state.load_random_states()
+            if assignment.snapshots.commits_on_load:
+                self._exchange_metrics("loaded")
+                self._report(self._done)
+        self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
+        keeper.evict()
+        self._interruption.check()
+        print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
+        self._link.send(keeper.counts())
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
+
+    def _confirm_resume(self) -> None:
+        if self._resume is not None:
+            self._resume.confirm()
+
+    def _loop_begins(self) -> None:
+        """End the start, once the script has done all of its initialization."""
+        if self._has_begun or self._snapshots is None:
+            return
+        self._has_begun = True
+        if self._resume is not None:
+            self._resume.finish()
+            self._resume = None
+        elif self._state.iteration and self._assignment.rank == 0:
+            audit.warn_of_unsaved_state(self._state.iteration)
+        self._check.training_begins()
+
+    def _audit(self) -> None:
+        """Look for state beyond stock Megatron's, much of which exists only after a step."""
+        self._own.find(self._state.additions())
+        if why := self._state.why_incomplete():
+            self.do_without_snapshots(why)
+        # Other state appears after a warm-up, or after the overflows of float16.
+        self._next_audit = self._done + max(
+            AUDIT_STEPS, self._done - self._assignment.plan.resume_step
+        )
+
+    def _check_megatron(self) -> None:
+        """Do without snapshots if this node's Megatron lacks what they need."""
+        why = features.why_no_snapshots(has_fsdp=any(map(is_megatron_fsdp, self._state.model)))
+        self._can_read_state = not why
+        if why and self._assignment.snapshots.restore is not None:
+            raise RuntimeError(f"The snapshot cannot be loaded, because {why}. {features.REMEDY}.")
+        self._schedule.rule_out(why)
+
+    # A step.
+
+    def _before_step(self) -> None:
+        """Before this plan's first step, save any checkpoint that is due."""
+        self._loop_begins()
+        self._save_if_owed()
+        if self._assignment.snapshots.saves_first:
+            self._secure_last_save()
+            self._loop.finish_saving()
+            raise SystemExit
+
+    def step_skipped(self, step: int) -> None:
+        """Count a skipped step as done. It has no snapshot and no report."""
+        self._interruption.check()
+        self._before_step()
+        self._done = step
+
+    def step_begins(self, step: int) -> None:
+        """Start a step."""
+        self._is_between_steps = False
+        self._before_step()
+        self._watch.profile(step)
+        self.step_began = self._assignment.spec.clock.now()
+        self._guests.step_begins(step)
+        self._watch.show(Activity.COMPUTING, step)
+
+    def update_begins(self) -> None:
+        """Make the optimizer step wait for the snapshot copy, whose tensors it changes."""
+        assert self._snapshots is not None
+        self._watch.show(Activity.OPTIMIZER)
+        with self._schedule.cost.waiting():
+            self._snapshots.before_update()
+
+    def step_logged(self, step: int, logged: Logged) -> None:
+        """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
+        self._interruption.check()
+        self._done = step
+        done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
+        self._schedule.cost.add_step(done.compute_seconds)
+        self._check.step_computed(step, self._reports.result_of, self._state)
+        if why := self._check.why_no_snapshots:
+            self.do_without_snapshots(why)
+        self._reruns.step_logged(step)
+        self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Report the `with` block as an evaluation, which has its own hang timeouts."""
+        self._confirm_resume()
+        self._evaluation_began = self._assignment.spec.clock.now()
+        with self._watch.during(Activity.VALIDATION):
+            yield
+
+    def evaluated(self, losses: dict[str, Tensor]) -> None:
+        """Keep the validation loss for the report of the next step."""
+        seconds = self._assignment.spec.clock.now() - self._evaluation_began
+        self._reports.add_evaluation(losses, seconds)
+
+    @contextmanager
+    def saving(self, step: int) -> Iterator[None]:
+        """Report the `with` block as a checkpoint save, which has its own hang timeouts."""
+        self._confirm_resume()
+        began = self._assignment.spec.clock.now()
+        with self._watch.during(Activity.SAVING):
+            # No rank writes before all have vouched for the state (`soundness`) and seen its loss.
+            self._exchange_metrics("sound")
+            if self._snapshots is not None and self._can_read_state:
+                # A checkpoint commits its step too, and would be loaded rather than a snapshot.
+                self._snapshots.check_weights(step)
+            self._saves.begin(step)
+            yield
+        seconds = self._saves.blocked_seconds[step] = self._assignment.spec.clock.now() - began
+        self._reports.add_save(seconds)
+        if self._has_trained:
+            self._secure_last_save()
+
+    def step_ends(self, step: int, is_last: bool) -> bool:
+        """Finish a step, and return whether training must exit early.
+
+        This carries out what the ranks agreed on in their previous vote: to commit a snapshot, save
+        a checkpoint, pause or exit. If training continues, it starts the next vote and takes an
+        in-memory snapshot.
+        """
+        assert self._snapshots is not None
+        self._watch.show(Activity.VOTE)
+        agreed = self._count_vote()
+        if self._snapshots.are_on and (step >= self._next_audit or self._saves.newest == step):
+            self._audit()
+        if PAUSE in agreed and not (is_last or EXIT in agreed):
+            # Either may turn snapshots off, and the pause then needs a checkpoint.
+            self.commit_pending()
+            self._schedule.use_freed_memory()
+        needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
+        is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
+        if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
+            self._loop.save()
+        if is_last or EXIT in agreed:
+            if self._reruns.has_policy:
+                self._exchange_metrics("last step")
+            # The job ends with this step, or it is redone: its final save and tests belong to it.
+            self._watch.show(Activity.SAVING)
+            return not is_last
+        if PAUSE in agreed:
+            if needs_checkpoint:
+                self._secure_last_save()
+            with self._watch.during(Activity.SAVING):
+                self._loop.finish_saving()
+        if self._saves.unfinalized and not self._loop.is_saving:
+            self._finalize()
+        if PAUSE in agreed:
+            self._schedule.take()
+            if self._check.may_repeat_last_step and not needs_checkpoint:
+                self._snapshots.wait()
+            else:
+                self.commit_pending()
+            self.leave(pauses=True)
+            raise Paused
+        self._cast_ballot(may_delay=True)
+        self._schedule.take_if_due()
+        self._is_between_steps = True
+        return False
+
+    # Snapshots and votes.
+
+    def commit_now(self) -> None:
+        """Take a snapshot, and wait until it is complete on all ranks. All ranks must call this."""
+        self.commit_pending()
+        self._schedule.take()
+        self.commit_pending()
+
+    def commit_pending(self) -> None:
+        """Wait until all ranks have completed their pending in-memory snapshots.
+
+        All ranks must call this.
+        """
+        assert self._snapshots is not None
+        self._count_vote()
+        self._snapshots.wait()
+        self._cast_ballot()
+        self._count_vote()
+
+    def _small_state(self) -> SmallState:
+        state = self._state
+        owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
+        tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
+        self._own.add_to(values, tensors)
+        unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
+        return SmallState(state.position, tensors, values, unreported, owes, save_seconds)
+
+    def _proof(self) -> Future[Any] | None:
+        """Return what must succeed before the agent gets the snapshot that is being taken."""
+        # Without a pending vote, one has just been counted.
+        if (vote := self._vote) is None or not self._reruns.has_policy:
+            return vote if self._may_stay else None
+
+        def withhold_if_suspect() -> None:
+            if self._first_suspect(vote.result().news):
+                raise _Withheld
+
+        return self.votes.then(withhold_if_suspect)
+
+    def complete_snapshots(self) -> None:
+        """Wait until the agents have all snapshots before a suspect step. All ranks call this."""
+        assert self._snapshots is not None
+        with suppress(_Withheld):
+            self._snapshots.wait()
+        self.votes.cast("snapshots complete").result()
+
+    def newest_reading(self) -> Reading | None:
+        """Wait for the loss of the newest step that is done. All ranks must call this."""
+        self._exchange_metrics("reading")
+        return self._reports.newest
+
+    def _first_suspect(self, news: bytes) -> tuple[Verdict, Reading] | None:
+        can_repeat = self._snapshots is not None and self._snapshots.are_on
+        for reading in readings_in(news):
+            if found := self._reruns.objection_to(reading, can_repeat=can_repeat):
+                return found, reading
+        return None
+
+    def _receive_metrics(self, news: bytes) -> None:
+        """Take in a vote's news. If a step in it must be abandoned, this never returns."""
+        if suspect := self._first_suspect(news):
+            self._reruns.carry_out(*suspect)
+        self._reports.receive(news)
+
+    def _cast_ballot(self, *, may_delay: bool = False) -> None:
+        words, request = self._schedule.ballot(may_delay=may_delay), self._save_request
+        if request is not None and request.generation == self._assignment.plan.generation:
+            words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
+        words += [PAUSE] * self._wants_pause
+        words += [SAVE] * self._schedule.wants_checkpoint(self._saves.newest)
+        self._votes_cast += 1
+        self._vote = self.votes.cast(
+            f"vote {self._votes_cast}",
+            words,
+            self._reports.news(),
+            self._reports.peak_memory,
+        )
+
+    def _count_vote(self) -> frozenset[str]:
+        if self._vote is None:
+            return frozenset()
+        (words, news, _), self._vote = self._vote.result(), None
+        self._receive_metrics(news)
+        if (committed := self._schedule.count(words)) is not None:
+            self._report(committed)
+        return words
+
+    def _report(self, committed: int, *, is_saved: bool = False) -> None:
+        reported = self._reports.report(committed, is_saved=is_saved)
+        self._guests.steps_reported([done for done, _ in reported])
+        for done, reading in reported:
+            self._reruns.step_committed(done, reading)
+
+    def graph_capture_begins(self) -> None:
+        """Wait until the background threads have stopped using the GPU.
+
+        A CUDA call from another thread would break the capture.
+        """
+        if self._snapshots is not None:
+            self._snapshots.wait_for_gpu()
+            self._snapshots.before_update()
+        self._reports.wait_for_gpu()
+        self.votes.wait_for_gpu()
+
+    # Checkpoints, and the end.
+
+    def _save_if_owed(self) -> None:
+        if self._owes_checkpoint or self._assignment.snapshots.saves_first:
+            self._owes_checkpoint = False
+            self._loop.save()
+
+    def loop_exits(self) -> None:
+        """Secure the checkpoint with which the job exits early."""
+        self._secure_last_save()
+
+    def saver_ends(self) -> None:
+        """Retry a failed save while the process that would write it still runs."""
+        # At a change of the batch size, Megatron 0.21 saves and exits before the next step. This
+        # call is the first sign of that exit.
+        if self._is_between_steps:
+            self._secure_last_save()
+
+    def training_ended(self) -> None:
+        """Secure the checkpoint of the last step."""
+        # After a snapshot of the job's last step, no step has begun.
+        self._loop_begins()
+        self._save_if_owed()
+        self._secure_last_save()
+        self._has_trained = True
+
+    def _secure_last_save(self) -> None:
+        """Wait for a save that no later one can make up for, and retry it if it has failed."""
+        if self._is_retrying or not self._saves.has_failed(self._done):
+            return
+        self._is_retrying = True
+        if self._saves.unfinalized:
+            self._finalize()
+        # The agents can write this step's snapshot if the ranks give up, or are stopped.
+        if self._schedule.newest < self._done:
+            self.commit_now()
+        else:
+            self.commit_pending()
+        self._saves.retry(self._done, self._loop.save)
+        self._is_retrying = False
+
+    def _finalize(self) -> None:
+        """Tell the controller that the pending checkpoint saves have finished.
+
+        The steps up to the newest of these checkpoints are reported as final (committed).
+        """
+        newest = self._saves.unfinalized[-1]
+        self._exchange_metrics(f"checkpoint {newest} after vote {self._votes_cast}")
+        self._report(newest, is_saved=True)
+        self._saves.report_finalized()
+
+    def _exchange_metrics(self, name: str) -> None:
+        if self._vote is not None:
+            self._receive_metrics(self._vote.result().news)
+        self._receive_metrics(self.votes.cast(name, news=self._reports.news()).result().news)
+
+    def script_ended(self) -> None:
+        """Wait until the script has ended normally on all ranks, and report the remaining steps."""
+        assignment = self._assignment
+        self._watch.show(Activity.SAVING)
+        self._count_vote()
+        # Without --save the last step is stored nowhere, so guests must stop before it is reported.
+        self._guests.dismiss(pauses=False)
+        self._exchange_metrics("end")
+        self._report(self._done, is_saved=self._done in self._saves.unfinalized)
+        if self._saves.unfinalized:
+            self._finalize()
+        # The first report ends all ranks, and rank 0 may still be removing older snapshots.
+        self.leave()
+        if assignment.reports_for_all:
+            is_early = self._loop.has_exited
+            self._link.send(
+                ScriptEnded(
+                    assignment.plan.generation, assignment.spec.member, self._done, is_early
+                )
+            )
+
+    def leave(self, *, pauses: bool = False) -> None:
+        """Wait at a final barrier before this rank exits or restarts. All ranks must call this."""
+        self._saves.close()
+        self._guests.dismiss(pauses=pauses)
+        # The store ends with rank 0, which may be gone as soon as all have voted.
+        with suppress(RuntimeError):
+            self.votes.cast("leave").result()

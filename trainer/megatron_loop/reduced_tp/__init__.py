@@ -1,0 +1,1 @@
+"""Guests, the replicas that train at a reduced TP degree, and their exchange with the others."""

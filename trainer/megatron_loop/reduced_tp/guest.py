@@ -1,0 +1,159 @@
+"""A rank of a guest: a replica that lost GPUs, and computes gradients at a reduced TP degree.
+
+A guest runs the user's script in its own torch.distributed world. In each step it receives the
+weights, runs its microbatches, and sends the gradients to the full-TP ranks that own them.
+`guest_exchange` implements the side of those ranks. A guest has no state that a failure could lose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import chain
+from typing import Any, NoReturn
+
+import torch
+from msgspec.structs import replace
+
+from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.heartbeat import Activity
+from everstep.ntp.padded.guest_link import OneByOne, buffer_for
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
+from everstep.trainer.megatron_loop.adapter.reduced_tp.blocks import Shards
+from everstep.trainer.megatron_loop.adapter.reduced_tp.loop import GuestLoop
+from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Buffers, Sums
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
+from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import Dismissed, GuestUnfit, Paused
+from everstep.trainer.megatron_loop.communicators import keeper
+from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
+    BUFFERS,
+    FROZEN,
+    GRADIENTS,
+    SUMS,
+    WEIGHTS,
+    GuestRendezvous,
+)
+from everstep.trainer.megatron_loop.reduced_tp.guest_reruns import GuestReruns
+from everstep.trainer.megatron_loop.votes.soundness import Soundness
+from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.process.gpu_metrics import peak_memory
+
+
+class GuestRank:
+    """The training loop of a rank in a reduced-TP guest replica. Create it before the script runs.
+
+    It implements `adapter.reduced_tp.loop.Listener`. `replicas` tells which microbatches the guest
+    runs. `has_computed` is true after its first step.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        rendezvous: GuestRendezvous,
+        replicas: Callable[[], Replicas],
+        soundness: Soundness,
+        reruns: GuestReruns,
+    ) -> None:
+        assert assignment.guest is not None
+        self._assignment, self._link, self._watch = assignment, link, watch
+        self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
+        self._reruns = reruns
+        self._number = assignment.plan.guests.index(assignment.guest)
+        width = len(assignment.guest.replicas)
+        self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
+        loop = BridgeGuestLoop if assignment.config.megatron.bridge else GuestLoop
+        self._loop = loop(self, watch.with_faults)
+        hooks.attach(self._padded, self._loop)
+        self._model: list[Any] = []
+        self._buffers: Buffers
+        self._sums: Sums
+        self._weights: OneByOne
+        self._gradients: OneByOne
+        self._times: dict[int, tuple[float, Callable[[], float]]] = {}
+        """For each step that is not yet reported: its duration, and this GPU's timing sample."""
+        self.has_computed = False
+
+    def model_built(self, model: list[Any]) -> Progress:
+        """Wait until rank 0 sends the step and sample counts to start from, and return them."""
+        self._model = model
+        self._link.send(self._assignment.phase_done(RecoveryPhase.REBUILD))
+        self._watch.time_model(model)
+        self._watch.show(Activity.RESHARD)
+        # A guest has nothing to load. From here on, it is the guest that waits for full replicas.
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
+        progress = self._rendezvous.next_order().progress
+        assert progress is not None, "the first order says where to start"
+        return progress
+
+    def train(self) -> NoReturn:
+        """Compute this reduced-TP replica's gradients whenever the undamaged replicas start a
+        step."""
+        self._padded.mask_logits(self._model)
+        self._connect()
+        keeper.evict()
+        self._link.send(keeper.counts())
+        self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
+        while True:
+            self._watch.show(Activity.AWAITING_STEP)
+            if self.has_computed:
+                self._soundness.vouch_as_guest()
+            order = self._rendezvous.next_order()
+            for done in order.committed:
+                self._report(done)
+            if order.progress is None:
+                self._rendezvous.acknowledge_stop()
+                raise Paused if order.pauses else Dismissed
+            self._compute(order.progress)
+
+    def _connect(self) -> None:
+        shards = Shards(self._model, self._padded.key_copies)
+        self._buffers, self._sums = Buffers(self._model), Sums(self._model)
+        flows = {
+            FROZEN: shards.taken(trained=False),
+            WEIGHTS: shards.taken(),
+            BUFFERS: [self._buffers.held],
+            GRADIENTS: shards.given(of_gradient=True),
+            SUMS: self._sums.given(),
+        }
+        link, routes = self._rendezvous.connect(flows)
+        buffer = buffer_for(chain(*routes))
+        frozen, self._weights, self._gradients = (OneByOne(link, flow, buffer) for flow in routes)
+        frozen.receive()
+
+    def _compute(self, progress: Progress) -> None:
+        clock, sums = self._assignment.spec.clock, self._sums
+        self._watch.profile(progress.step)
+        began = clock.now()
+        self._watch.show(Activity.COMPUTING, progress.step)
+        self._weights.receive()
+        full_count = self._loop.advance_to(progress, self._number)
+        sums.clear()
+        loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
+        passes = partial(self._loop.compute, loss_scale, added_tokens, sums.keep_counts)
+        reports = self._reruns.checked(passes, has_computed=self.has_computed)
+        self._padded.check_gradients()
+        if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
+            raise GuestUnfit(why)
+        sums.keep_losses(reports, len(self._replicas().microbatch_range(full_count)))
+        self._watch.show(Activity.GRADIENT_SYNC)
+        self._gradients.send()
+        self._times[progress.step] = clock.now() - began, self._watch.own_seconds()
+        self.has_computed = True
+
+    def _report(self, done: StepDone) -> None:
+        """Report a committed step. A step restored from a snapshot has no timing from this rank."""
+        seconds, own_seconds = self._times.pop(done.step, (done.compute_seconds, float))
+        own = replace(done, compute_seconds=seconds, own_seconds=own_seconds(), awaited=False)
+        own = replace(
+            own, peak_memory_bytes=peak_memory(torch.device("cuda", torch.cuda.current_device()))
+        )
+        member, replica = self._assignment.spec.member, self._assignment.place.replica
+        self._link.send_later(replace(own, member=member, replica=replica))

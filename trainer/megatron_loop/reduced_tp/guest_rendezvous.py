@@ -1,0 +1,175 @@
+"""Coordinates full-TP replicas and reduced-TP guest replicas through Megatron's TCPStore.
+
+Rank 0 publishes an instruction (an *order*) for each step. Guests wait for the order on the CPU,
+however long an evaluation or a save takes. Once training has begun, a full-TP rank waits for the
+store only in a rerun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.protocol.snapshots import Guest
+from everstep.ntp.padded.guest_link import Held, Link, Route, in_planned_order, routes
+from everstep.ntp.padded.guest_routes import Block, coverage_error
+from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.megatron_loop.communicators import keeper
+
+WEIGHTS, FROZEN, BUFFERS, GRADIENTS, SUMS = "weights", "frozen", "buffers", "gradients", "sums"
+TO_GUESTS: Final = (FROZEN, WEIGHTS, BUFFERS)
+"""The kinds of tensors (flows) that full-TP replicas send to reduced-TP guest replicas. The guests
+send all other kinds."""
+ORDERS_KEPT: Final = 3
+"""The number of rank 0's latest instructions (`Order`) that stay in the TCPStore. No step ends
+before all reduced-TP guest replicas have read its instruction."""
+
+Table = dict[str, list[Block]]
+"""The tensor slices that a rank sends or receives, by kind (flow), such as the weights."""
+
+
+class Order(msgspec.Struct, frozen=True):
+    """Rank 0's instruction to the reduced-TP guest replicas to compute a step, or to stop."""
+
+    progress: Progress | None
+    """The iteration and sample counters at the start of the step to compute. None tells the
+    reduced-TP guest replicas to stop."""
+    committed: tuple[StepDone, ...] = ()
+    """The steps that were reported as committed since the previous instruction."""
+    pauses: bool = False
+    """Whether the ranks stop to wait for a new plan from the controller."""
+
+
+class Routes(NamedTuple):
+    """The tensor transfers of one rank between full-TP and reduced-TP replicas.
+
+    The transfers in `once` run before the first step. Those in `weights` run at the start of each
+    step, and those in `gradients` at its end.
+    """
+
+    once: list[Route]
+    weights: list[Route]
+    gradients: list[Route]
+
+
+class GuestRendezvous:
+    """One rank's access to the TCPStore keys that coordinate reduced-TP guest replicas.
+
+    `store` must be a separate connection, because a wait blocks the connection for all other users.
+    """
+
+    def __init__(self, store: SignedStore, assignment: Assignment) -> None:
+        self._store, self._assignment = store, assignment
+        self._orders = 0
+        self._link: Link | None = None
+
+    def close(self) -> None:
+        """Free the communicator that `connect` has made."""
+        if self._link is not None:
+            self._link.abort()
+
+    def publish_vocabulary(self, size: int) -> None:
+        """Publish the vocabulary size. Rank 0 calls this when it begins to build the model."""
+        self._store.set("vocabulary", b"%d" % size)
+
+    def vocabulary(self) -> int:
+        """Wait for the vocabulary size that rank 0 publishes, and return it."""
+        return int(self._store.get("vocabulary"))
+
+    def publish(self, order: Order) -> None:
+        """Publish rank 0's next instruction to the reduced-TP guest replicas.
+
+        The first instruction only says where the data loaders start.
+        """
+        self._store.set(f"order {self._orders}", msgspec.msgpack.encode(order))
+        if self._orders >= ORDERS_KEPT:
+            self._store.delete([f"order {self._orders - ORDERS_KEPT}"])
+        self._orders += 1
+
+    def next_order(self) -> Order:
+        """Wait for rank 0's next instruction to compute a step or to stop, and return it."""
+        self._orders += 1
+        return msgspec.msgpack.decode(self._store.get(f"order {self._orders - 1}"), type=Order)
+
+    def publish_result(self, result: tuple[float, float]) -> None:
+        """Publish a guest's own loss and gradient norm in the step that the plan reruns."""
+        plan, place = self._assignment.plan, self._assignment.place
+        if plan.rank_in_world(place) == 0:
+            self._store.set(f"result of {place.replica}", msgspec.msgpack.encode(result))
+
+    def results(self) -> list[tuple[float, float]]:
+        """Wait until each guest has called `publish_result`, and return the results."""
+        keys = (f"result of {guest.replicas[0]}" for guest in self._assignment.plan.guests)
+        return [
+            *map(msgspec.msgpack.Decoder(tuple[float, float]).decode, map(self._store.get, keys))
+        ]
+
+    def acknowledge_stop(self) -> None:
+        """Tell rank 0 that this rank of a reduced-TP replica has finished using the TCPStore."""
+        self._store.set(f"gone {self._assignment.rank}", b"")
+
+    def await_acknowledgments(self) -> None:
+        """Wait on rank 0, the TCPStore's host, until reduced-TP ranks are done with the store."""
+        for rank in range(self._assignment.world_size, len(self._assignment.plan.placement)):
+            self._store.get(f"gone {rank}")
+
+    def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, Routes]:
+        """Connect this pipeline stage's full-TP and reduced-TP ranks, and plan their transfers.
+
+        `flows` has this rank's tensor slices for each kind of transfer, such as weights or
+        gradients. Raises GuestUnfit unless every element that this rank receives arrives exactly
+        once.
+        """
+        plan, own = self._assignment.plan, self._assignment.place
+        places = [place for place, _ in plan.placement if place.stage == own.stage]
+        rank, is_guest = places.index(own), self._assignment.guest is not None
+        store, stage = self._store, f"stage {own.stage}"
+        table = {flow: [local.block for local in held] for flow, held in flows.items()}
+        store.set(f"{stage}/table {rank}", msgspec.msgpack.encode(table))
+
+        worlds: dict[Guest | None, dict[int, Table]] = {}
+        for peer, place in enumerate(places):
+            if ((world := plan.guest_of(place.replica)) is None) == is_guest:
+                theirs = msgspec.msgpack.decode(store.get(f"{stage}/table {peer}"), type=Table)
+                worlds.setdefault(world, {})[peer] = theirs
+        found = {}
+        for flow, held in flows.items():
+            gives = (flow in TO_GUESTS) != is_guest
+            for tables in () if gives else worlds.values():
+                givers = [peer_table[flow] for peer_table in tables.values()]
+                is_padded = flow in (WEIGHTS, FROZEN)
+                if why := coverage_error(table[flow], givers, is_padded=is_padded):
+                    raise GuestUnfit(f"the padded model does not match the full model: {why}")
+                if is_padded and (norm := resized_norm(table[flow], givers)):
+                    raise GuestUnfit(f"{norm} would normalize over other columns in a guest")
+            peers = {
+                peer: peer_table[flow]
+                for tables in worlds.values()
+                for peer, peer_table in tables.items()
+            }
+            found[flow] = routes(flow, held, peers, gives)
+        linked = {route.peer for flow_routes in found.values() for route in flow_routes}
+        self._link = Link(store.for_torch(stage), rank, len(places))
+        keeper.abort_at_end(self._link.abort)
+        self._link.connect(linked)
+        return self._link, Routes(
+            in_planned_order(found[FROZEN]),
+            in_planned_order(found[WEIGHTS], found[BUFFERS]),
+            in_planned_order(found[GRADIENTS], found[SUMS]),
+        )
+
+
+def resized_norm(takes: Sequence[Block], givers: Sequence[Sequence[Block]]) -> str:
+    """Return the name of a norm's parameter that has another size in a guest, or "".
+
+    Some forks normalize over all heads or all columns of an MLP, with Megatron's own norm classes.
+    """
+    wholes = {block.name: block.whole for blocks in givers for block in blocks}
+    norms = (block for block in takes if "norm" in block.name)
+    return next((it.name for it in norms if wholes.get(it.name, it.whole) != it.whole), "")

@@ -1,0 +1,88 @@
+"""Traces a NaN in a reduced-TP guest replica to one of its GPUs.
+
+Megatron cannot rerun a step in a guest, so the controller repeats it in a new plan, in which the
+guest records checksums. If these point to one GPU, the full replicas then run the step without it.
+Otherwise the reduced TP degree may be the cause, so no GPU is blamed and guests are given up.
+The full replicas diagnose a spike, for which the guest only tells them its own result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NoReturn
+
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.messages import Anomaly
+from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
+from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.errors import GuestUnfit
+from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import GuestRendezvous
+from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Suspects
+from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.megatron_loop.watch.watch import Watch
+
+
+class GuestReruns:
+    """Handles Megatron's failed checks in a rank of a guest, whose ranks cast these `votes`."""
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        votes: Votes,
+        rendezvous: GuestRendezvous,
+    ) -> None:
+        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self._rendezvous, self._culprits = rendezvous, Culprits(assignment, watch, votes)
+        rerun = assignment.plan.pending_rerun
+        self._repeated = rerun.step if rerun else -1
+        self._local, self._began = LocalResults(self._repeated), 0.0
+
+    def checked(self, passes: Callable[[], Reports], *, has_computed: bool) -> Reports:
+        """Run a step's `passes`. If Megatron rejects a result, this never returns."""
+        step, local, self._began = self._watch.step, self._local, self._assignment.spec.clock.now()
+        # The plan may begin before the failed step, and a faulty GPU then fails earlier.
+        if is_repeated := step <= self._repeated:
+            self._culprits.recorder.start()
+        with local.watching_checks(step):
+            reports: Reports = local.run_passes(passes)
+        if is_repeated:
+            self._culprits.recorder.stop()
+            self._judge_repetition()
+        elif local.error and has_computed:
+            self._report(Suspects((), "the step is repeated to find the GPU"))
+        elif local.error:
+            # This layout has never worked, so it is likelier at fault than a GPU.
+            raise local.error
+        if step == self._repeated:
+            self._rendezvous.publish_result(local.of_groups(0, 1)[0])
+        return reports
+
+    def _judge_repetition(self) -> None:
+        own = [str(self._assignment.spec.member)] if self._local.error else []
+        if not (words := self._votes.cast("rejected", own).result().words):
+            return
+        rejecting = tuple(member for member in self._assignment.world if str(member) in words)
+        found = self._culprits.narrow(AnomalyKind.NAN, rejecting)
+        if len(found.members) > 1:
+            raise GuestUnfit(f"Megatron rejected a guest's result in a rerun; {found.evidence}")
+        self._report(found)
+
+    def _report(self, found: Suspects) -> NoReturn:
+        spec, step = self._assignment.spec, self._watch.step
+        self._watch.interruption.check()
+        rejected = f"Megatron rejected a result of iteration {step + 1} in a guest"
+        self._link.send(
+            Anomaly(
+                *(self._assignment.plan.generation, spec.member, step, 0),
+                *(AnomalyKind.NAN, Diagnosis.UNDECIDED, Remedy.REDO, found.members),
+                reason="; ".join(filter(None, (rejected, found.evidence))),
+                began_at=self._began,
+                at=spec.clock.now(),
+                has_stopped=True,
+            )
+        )
+        self._watch.await_end()

@@ -1,0 +1,232 @@
+"""Carries out the `diagnosis` of a NaN or a spike, and reports it to the controller.
+
+To rerun a step, the ranks report the anomaly and wait. The controller replaces any suspect GPUs if
+it has others, and resumes from the snapshot before the step. The ranks then learn from
+`Plan.pending_rerun` that the step is a rerun.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NoReturn, Protocol
+
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.data_order import merged
+from everstep.elastic.protocol.messages import Anomaly, StepDone
+from everstep.elastic.protocol.plan import PendingRerun
+from everstep.elastic.protocol.topology import Member
+from everstep.elastic.worker.link import AgentLink
+from everstep.ntp.layout.ranges import Range, subtract
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
+from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.reruns.culprits import Culprits
+from everstep.trainer.megatron_loop.reruns.diagnosis import (
+    NOT_FINITE,
+    Policy,
+    ReplicaResult,
+    Verdict,
+    verdict,
+    verdict_on_repeat,
+)
+from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.megatron_loop.watch.watch import Watch
+from everstep.trainer.numerics.loss_curve import Reading
+
+_KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
+MOST_RANKS_NAMED: Final = 8
+BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE = range(3)
+"""The numbers of a step's anomalies. The controller keeps the first report with each number."""
+
+
+class Progress(Protocol):
+    """What a rerun needs from the rank's steps. All ranks must call its methods together."""
+
+    votes: Votes
+    step_began: float
+
+    def newest_reading(self) -> Reading | None:
+        """Wait for the loss of the newest step that is done."""
+
+    def commit_pending(self) -> None:
+        """Wait until all ranks have completed their pending in-memory snapshots."""
+
+    def complete_snapshots(self) -> None:
+        """Wait until the agents have all snapshots before a suspect step."""
+
+
+class Reruns:
+    """Handles the anomalies that Megatron's checks and the loss curve show.
+
+    It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
+    `guest_results` returns each guest's loss and gradient norm in the repeated step.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        steps: Progress,
+        guest_results: Callable[[], list[tuple[float, float]]],
+    ) -> None:
+        self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
+        plan = assignment.plan
+        self._has_snapshot = assignment.snapshots.restore is not None
+        is_recovery = self._has_snapshot or plan.checkpoint is not None
+        repeated = plan.pending_rerun.step if plan.pending_rerun else None
+        self._guest_results = guest_results
+        self._culprits = Culprits(assignment, watch, steps.votes)
+        hooks.attach(RerunMachine(self, is_recovery, repeated))
+        config = assignment.config
+        listed = merged(Range(step, step + 1) for step in config.data.leave_out)
+        skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
+        self._policy = Policy(config.rerun, config.spike.patience, skipped)
+        self.has_policy = config.rerun.has_policy
+        self._local = LocalResults(repeated)
+        if self.has_policy:
+            hooks.attach(self._local)
+
+    def _pending_at(self, step: int) -> PendingRerun | None:
+        pending_rerun = self._assignment.plan.pending_rerun
+        return pending_rerun if pending_rerun and pending_rerun.step == step else None
+
+    def _narrowed(self, found: Verdict, kind: AnomalyKind) -> Verdict:
+        """Reduce a verdict's suspects to one GPU, if possible. All ranks must call this."""
+        if found.remedy is Remedy.FENCE:
+            suspects, evidence = self._culprits.confirm(found.suspects)
+        elif found.diagnosis is Diagnosis.UNDECIDED and found.suspects:
+            suspects, evidence = self._culprits.narrow(kind, found.suspects)
+        else:
+            return found
+        reason = "; ".join(filter(None, (found.reason, evidence)))
+        return found._replace(suspects=suspects, reason=reason)
+
+    # The loss curve.
+
+    def objection_to(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
+        """Return why a step must be abandoned, if it must. Any thread may ask."""
+        plan = self._assignment.plan
+        # `step_logged` judges a repeated step, and earlier ranks have accepted those before it.
+        judged = plan.pending_rerun.step if plan.pending_rerun else -1
+        if reading.point.step <= max(judged, plan.resume_step - 1):
+            return None
+        return self._policy.at_first_sight(reading, can_repeat=can_repeat)
+
+    def step_logged(self, step: int) -> None:
+        """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
+        if not self.has_policy or (pending_rerun := self._pending_at(step)) is None:
+            return
+        reading = self._steps.newest_reading()
+        assert reading is not None
+        replicas = self._replica_results()
+        if found := verdict_on_repeat(reading, pending_rerun, replicas, self._has_snapshot):
+            may_apply = reading.kind not in NOT_FINITE
+            found = self._policy.applied_to(
+                found, step, may_apply=may_apply, in_a_row=reading.in_a_row
+            )
+            kind = reading.kind or pending_rerun.kind
+            self.carry_out(self._narrowed(found, kind), reading._replace(kind=kind))
+
+    def carry_out(self, found: Verdict, reading: Reading) -> None:
+        """Report a verdict. If it stops the ranks, all must call this, and it never returns."""
+        assert reading.kind is not None
+        if found.stops_ranks:
+            self._steps.complete_snapshots()
+        if self._assignment.reports_for_all:
+            told = found.after(str(reading))
+            self._report(reading.point.step, BY_LOSS_CURVE, reading.kind, told, reading.first)
+        if found.stops_ranks:
+            self._watch.await_end()
+
+    def _replica_results(self) -> list[ReplicaResult]:
+        assignment, plan = self._assignment, self._assignment.plan
+        groups = assignment.replica_groups
+        own = next(number for number, it in enumerate(groups) if assignment.place.replica in it)
+        full = self._local.of_groups(own, len(groups) - len(plan.guests))
+        return [
+            ReplicaResult(tuple(it.member for replica in group for it in plan.rows[replica]), *sums)
+            for group, sums in zip(groups, full + self._guest_results(), strict=True)
+        ]
+
+    def step_committed(self, done: StepDone, reading: Reading) -> None:
+        """Report a spike that begins with this step, in case no diagnosis has."""
+        if reading.kind and reading.in_a_row == 1 and self._assignment.reports_for_all:
+            found = Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), str(reading))
+            which = done.generation, done.member, done.step, BY_LOSS_CURVE
+            self._link.send(Anomaly(*which, reading.kind, *found, done.at, done.at))
+
+    # Megatron's checks.
+
+    def step_checked(self, checked: Checked) -> None:
+        """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""
+        step, finding, _ = checked
+        pending_rerun, sound_before = self._pending_at(step), step
+        # With a policy, a rerun has passed only once `step_logged` has seen its loss.
+        if finding is Finding.PASSED and (pending_rerun is None or self.has_policy):
+            return
+        ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
+        if ends:
+            self._steps.commit_pending()
+            if (before := self._steps.newest_reading()) and before.kind:
+                sound_before = before.first
+        # Even a step that has passed needs the vote, which proves that no abort has spoiled it.
+        kind, ranks = self._agree(checked)
+        if pending_rerun is not None and finding is Finding.PASSED:
+            kind = pending_rerun.kind
+        found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
+        if found is not None:
+            found = self._narrowed(self._policy.applied_to(found, step, may_apply=False), kind)
+        if found is not None and self._assignment.reports_for_all:
+            if ranks:
+                found = found.after(
+                    f"Megatron rejected a result of iteration {step + 1} on {_listed(ranks)}"
+                )
+            self._report(step, BY_CHECKS, kind, found, sound_before)
+        if ends:
+            self._watch.await_end()
+
+    def weights_differ(self, step: int, sound_before: int) -> NoReturn:
+        """Request a rollback because the weights differ between replicas.
+
+        The ranks that saw no difference wait in Megatron's barrier.
+        """
+        assignment = self._assignment
+        self._watch.interruption.check()
+        if not self._has_snapshot:
+            # Megatron also checked the state that it started from.
+            sound_before = max(sound_before, assignment.plan.resume_step)
+        reason = (
+            f"Megatron found different weight hashes in the replicas of rank {assignment.rank} "
+            f"after iteration {step + 1}; they were the same after iteration {sound_before}"
+        )
+        found = Verdict(Diagnosis.UNDECIDED, Remedy.ROLLBACK, (), reason)
+        self._report(step, BY_WEIGHT_HASHES, AnomalyKind.WEIGHTS, found, sound_before)
+        self._watch.await_end()
+
+    def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
+        """Poll all ranks, and return the worst kind of anomaly and the ranks that reported one."""
+        assignment, plan = self._assignment, self._assignment.plan
+        # Guests do not run Megatron's checks, and cast no votes.
+        members = dict(
+            sorted((plan.megatron_rank(at), worker) for at, worker in plan.whole_placement)
+        )
+        own = [checked.rejected.value, str(assignment.rank)] if checked.rejected else []
+        words = self._steps.votes.cast(f"rerun {checked.step}", own).result().words
+        kind = next((kind for kind in _KINDS if kind.value in words), AnomalyKind.SPIKE)
+        return kind, {rank: member for rank, member in members.items() if str(rank) in words}
+
+    def _report(
+        self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int
+    ) -> None:
+        spec, generation = self._assignment.spec, self._assignment.plan.generation
+        times = self._steps.step_began, spec.clock.now()
+        rest = sound_before, found.stops_ranks
+        self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))
+
+
+def _listed(ranks: dict[int, Member]) -> str:
+    named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
+    more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
+    return ", ".join([*named[:MOST_RANKS_NAMED], *more])

@@ -1,0 +1,142 @@
+"""This process's snapshot buffers, which stay pinned from one plan to the next.
+
+Pinning takes up to a second per gigabyte, holds driver locks that all ranks of a node share, and
+fails for more than 2 GiB at once on some kernels. So a background thread pins a buffer in pieces,
+between two snapshots. Copies into a piece that is not pinned work too, but are slower.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from everstep.elastic.linux import numa_nodes
+from everstep.elastic.snapshots.buffers import NAME_PREFIX, Buffers
+from everstep.trainer.megatron_loop.state.snapshot_layout import SEGMENT_BYTES
+
+PIECE_BYTES = 4 * SEGMENT_BYTES
+"""CUDA rejects a copy that spans two registrations, so a piece consists of whole segments."""
+
+
+class PinnedBuffers(Buffers):
+    """Buffers into which a GPU can copy asynchronously, once they have been pinned."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._has_mapped = self._has_warned = self._was_refused = self._must_pause = False
+        self._pinned: dict[mmap.mmap, int] = {}
+        """The number of bytes at the start of each buffer that are pinned."""
+        self._thread: threading.Thread | None = None
+        self._lock = threading.RLock()
+        self._numa_nodes: dict[int, int | None] = {}
+
+    def numa_node(self) -> int | None:
+        if (gpu := torch.cuda.current_device()) not in self._numa_nodes:
+            self._numa_nodes[gpu] = _numa_node_of(gpu)
+        return self._numa_nodes[gpu]
+
+    def map(self, descriptor: int) -> mmap.mmap:
+        if not self._has_mapped:
+            self._has_mapped = True
+            os.register_at_fork(after_in_child=_drop_inherited)
+        memory = super().map(descriptor)
+        memory.madvise(mmap.MADV_DONTFORK)
+        self._pinned[memory] = 0
+        return memory
+
+    def unmap(self, memory: mmap.mmap) -> None:
+        with self._lock:
+            self.pause_pinning()
+            self._was_refused, pinned = False, self._pinned.pop(memory)
+        address = _address(memory)
+        for start in range(0, pinned, PIECE_BYTES):
+            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address + start))
+
+    def resume_pinning(self) -> None:
+        """Start to pin what is still pageable, in the background."""
+        with self._lock:
+            self.pause_pinning()
+            pageable = [it for it, pinned in self._pinned.copy().items() if pinned < len(it)]
+            if pageable and not self._was_refused:
+                self._must_pause = False
+                # A failed call leaves an error that its thread's next kernel launch would raise.
+                # This thread launches none.
+                given = torch.cuda.current_device(), pageable
+                self._thread = threading.Thread(target=self._pin, name="snapshot-pin", args=given)
+                self._thread.start()
+
+    def pause_pinning(self) -> None:
+        """Stop after the current piece. Call this before a copy or the capture of a CUDA graph."""
+        with self._lock:
+            self._must_pause = True
+            self.wait_for_pinning()
+
+    def wait_for_pinning(self) -> None:
+        """Wait until the background thread has ended."""
+        with self._lock:
+            if self._thread is not None:
+                self._thread.join()
+                self._thread = None
+
+    def _pin(self, gpu: int, buffers: list[mmap.mmap]) -> None:
+        torch.cuda.set_device(gpu)
+        for memory in buffers:
+            address = _address(memory)
+            for start in range(self._pinned[memory], len(memory), PIECE_BYTES):
+                size = min(PIECE_BYTES, len(memory) - start)
+                if error := int(torch.cuda.cudart().cudaHostRegister(address + start, size, 0)):
+                    self._was_refused = True
+                    self._warn(error)
+                    return
+                self._pinned[memory] += size
+                if self._must_pause:
+                    return
+
+    def _warn(self, error: int) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            print(
+                f"WARNING: CUDA pinned only {sum(self._pinned.values()):,} of the "
+                f"{sum(map(len, self._pinned)):,} bytes of this rank's snapshot buffers "
+                f"(cudaHostRegister returned {error}). Snapshots continue with pageable memory, "
+                "which may slow down training. Give the job more memory, or raise `ulimit -l`.",
+                file=sys.stderr,
+                flush=True,
+            )
+
+
+OF_PROCESS = PinnedBuffers()
+
+
+def release() -> None:
+    """Free the buffers of the last plan, if this process will not take snapshots in the next."""
+    OF_PROCESS.release()
+
+
+def _numa_node_of(gpu: int) -> int | None:
+    found: Any = torch.cuda.get_device_properties(gpu)
+    if not hasattr(found, "pci_bus_id"):
+        return None
+    return numa_nodes.node_of(
+        f"{found.pci_domain_id:04x}:{found.pci_bus_id:02x}:{found.pci_device_id:02x}.0"
+    )
+
+
+def _address(memory: mmap.mmap) -> int:
+    return torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
+
+
+def _drop_inherited() -> None:
+    """Keep a fork, such as a data loader's worker, from holding buffers that the rank frees."""
+    with Path(os.devnull).open("rb") as nothing:
+        for path in Path("/proc/self/fd").iterdir():
+            with suppress(OSError):
+                if f"memfd:{NAME_PREFIX}" in str(path.readlink()):
+                    os.dup2(nothing.fileno(), int(path.name), inheritable=False)

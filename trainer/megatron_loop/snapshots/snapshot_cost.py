@@ -1,0 +1,72 @@
+"""Measures for how long snapshots delay this rank's training, without waiting for the GPU.
+
+They delay it twice: the training thread starts a snapshot, and the next optimizer update waits for
+its copy. CUDA events time the second delay, since a host that is ahead of its GPU waits for free.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+
+from everstep.elastic.snapshots.commits import SLOTS
+from everstep.trainer.megatron_loop.base.host_copies import current_stream
+
+
+class SnapshotCost:
+    """The delays since the last call of `collect`. Only the training thread calls the methods."""
+
+    def __init__(self) -> None:
+        self._snapshots = self._steps = 0
+        self._step_seconds = 0.0
+        self._start_seconds: float | None = None
+        self._delays: deque[tuple[float, torch.cuda.Event, torch.cuda.Event]] = deque()
+
+    @property
+    def _is_warm(self) -> bool:
+        """Whether the plan is past the steps that allocate buffers and compile kernels."""
+        return self._snapshots > SLOTS
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Time the block in which the training thread starts a snapshot."""
+        began = time.perf_counter()
+        yield
+        self._snapshots += 1
+        if self._is_warm:
+            self._start_seconds = time.perf_counter() - began
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Time the block that makes the optimizer update wait for the copy."""
+        start, self._start_seconds = self._start_seconds, None
+        if start is None or torch.cuda.is_current_stream_capturing():
+            yield
+            return
+        began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+        began.record(stream := current_stream())
+        yield
+        ended.record(stream)
+        self._delays.append((start, began, ended))
+
+    def add_step(self, seconds: float) -> None:
+        """Count a step, whose time includes the update's wait but no evaluation or save."""
+        if self._is_warm:
+            self._steps += 1
+            self._step_seconds += seconds
+
+    def collect(self) -> float | None:
+        """Return one snapshot's mean delay as a fraction of an undelayed step, if it is known."""
+        count, starts, waits = 0, 0.0, 0.0
+        while self._delays and self._delays[0][-1].query():
+            start, began, ended = self._delays.popleft()
+            count += 1
+            starts += start
+            waits += began.elapsed_time(ended) / 1000
+        steps, undelayed = self._steps, self._step_seconds - waits
+        self._steps, self._step_seconds = 0, 0.0
+        return (starts + waits) / count / (undelayed / steps) if count and undelayed > 0 else None

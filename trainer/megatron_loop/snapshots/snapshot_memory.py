@@ -1,0 +1,135 @@
+"""Lets the ranks agree on how many snapshots fit into the host memory of their nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from everstep.elastic.snapshots import host_memory
+from everstep.elastic.snapshots.allocated import allocated
+from everstep.elastic.snapshots.commits import MOST_SLOTS, SLOTS
+from everstep.elastic.snapshots.host_memory import Slots
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.snapshots import pinned_buffers
+from everstep.trainer.megatron_loop.votes.votes import Votes
+
+LATE_STEPS: Final = 2
+"""The number of steps by which the detection of a spike may lag behind its first step."""
+FREEING_SECONDS, POLL_SECONDS = 60.0, 0.1
+"""The time that the agents get to free a released snapshot, and how often that is checked."""
+
+
+class HostMemoryShort(RuntimeError):
+    """Raised when the snapshots of an update on trial do not fit, so that the job undoes it."""
+
+
+class SnapshotMemory:
+    """The host memory that the snapshots of one plan take on this rank's node.
+
+    The first rank of each node checks it. If that finds too little, its `problem` is a clause that
+    says so.
+    """
+
+    def __init__(self, assignment: Assignment, votes: Votes, interruption: Interruption) -> None:
+        self._assignment, self._votes, self._interruption = assignment, votes, interruption
+        self._config, self._node = assignment.config, assignment.node
+        here = (member for member in assignment.world if member.device.node == self._node)
+        self._checks = next(here) == assignment.spec.member
+        self._own_bytes = self._slot_bytes = 0
+        """One snapshot of the node's ranks, without and with the backups that the node keeps."""
+        self._has_warned = False
+        self.problem = ""
+
+    @property
+    def older_every(self) -> int:
+        """The number of steps that a rollback must reach back, or 0 if the job makes none."""
+        rerun = self._config.rerun
+        reach = rerun.rollback_steps + self._config.spike.patience + LATE_STEPS
+        return reach if rerun.on_correct_result == "rollback" else 0
+
+    def agree(self, bytes_of_rank: int) -> Slots:
+        """Return the buffers that fit on every node. All ranks call this before any allocates."""
+        self._exchange_sizes(bytes_of_rank)
+        slots = Slots(SLOTS, SLOTS)
+        if self._checks and host_memory.room() < SLOTS * self._slot_bytes:
+            held, idle = allocated(self._assignment.snapshots.servers[self._node])
+            slots = host_memory.slots_for(self._slot_bytes, host_memory.room() + idle, held)
+            self._explain(slots.later, held + idle)
+        slots = Slots(*self._fewest(slots))
+        if pinned_buffers.OF_PROCESS.count > slots.later < SLOTS:
+            pinned_buffers.release()
+        return slots
+
+    def agree_after_release(self, wanted: int) -> int:
+        """Wait until the loaded snapshot is freed, and return how many of `wanted` buffers fit.
+
+        All ranks call this once they have committed a snapshot in their only buffer.
+        """
+        slots, deadline = wanted, time.monotonic() + FREEING_SECONDS
+        while self._checks:
+            held, idle = allocated(self._assignment.snapshots.servers[self._node])
+            room = host_memory.room() + idle + self._slot_bytes
+            slots = min(wanted, host_memory.slots_for(self._slot_bytes, room).later)
+            if slots == wanted:
+                break
+            if time.monotonic() > deadline:
+                self._explain(slots, held + idle)
+                break
+            self._interruption.check()
+            time.sleep(POLL_SECONDS)
+        return self._fewest([slots])[0]
+
+    def fits_older(self) -> bool:
+        """Return whether older snapshots fit too, and print a warning the first time they don't."""
+        # Megatron needs another copy of the state in host memory while it saves a checkpoint.
+        needed = (MOST_SLOTS - pinned_buffers.OF_PROCESS.count) * self._slot_bytes + self._own_bytes
+        fits = not self._checks or host_memory.shortage(needed) is None
+        if not (fits or self._has_warned):
+            self._has_warned = True
+            print(
+                f"everstep: WARNING: A rollback will load a checkpoint, because node {self._node} "
+                f"lacks {needed / 2**30:,.1f} GiB of free host memory for older snapshots."
+            )
+        return fits
+
+    def _exchange_sizes(self, bytes_of_rank: int) -> None:
+        """Learn what this node holds, whose backups may be of a larger pipeline stage."""
+        assignment = self._assignment
+        # Rounding up leaves few different words in the vote, however many ranks there are.
+        unit = 1 << max(0, bytes_of_rank.bit_length() - 7)
+        own = f"{self._part_of(assignment.place)} {-(-bytes_of_rank // unit) * unit}"
+        words = self._votes.cast("snapshot sizes", [own]).result().words
+        largest = dict(sorted((part, int(size)) for part, size in map(str.split, words)))
+        if not self._checks:
+            return
+        # A job on one machine may simulate several nodes, which then share its memory.
+        hosts = {node: it.rpartition(":")[0] for node, it in assignment.snapshots.servers.items()}
+        here = {node for node, host in hosts.items() if host == hosts[self._node]}
+        for place, member in assignment.plan.whole_placement:
+            node = member.device.node
+            if copies := len(here & {node, assignment.snapshots.buddies.get(node)}):
+                size = largest[self._part_of(place)]
+                self._slot_bytes += size * copies
+                self._own_bytes += size * (node in here)
+
+    def _part_of(self, place: Coordinate) -> str:
+        """Return a name that the ranks with the same layers of the model share."""
+        module = sum(it.first <= place.replica for it in self._config.megatron.modules)
+        return f"{module}/{place.stage}"
+
+    def _fewest(self, counts: Sequence[int]) -> list[int]:
+        """Return the minimum of each of `counts` over all ranks."""
+        words = self._votes.cast("snapshot buffers", [" ".join(map(str, counts))]).result().words
+        return [min(map(int, column)) for column in zip(*map(str.split, words), strict=True)]
+
+    def _explain(self, slots: int, in_buffers: int) -> None:
+        if slots == SLOTS:
+            return
+        lack = host_memory.describe_lack(self._node, self._slot_bytes, in_buffers)
+        if slots:
+            print(f"everstep: WARNING: At most every second step gets a snapshot, because {lack}.")
+        else:
+            self.problem = lack

@@ -1,0 +1,274 @@
+"""Decides which steps get a snapshot, and when the job does without snapshots.
+
+The ranks must decide alike, so a rank puts what only it knows on its `ballot`, and acts on the
+result in `count`. `elastic.snapshots.commits` describes how they agree on a commit.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from everstep.elastic.protocol.messages import SnapshotInterval
+from everstep.elastic.protocol.updates import TRIAL_STEPS
+from everstep.elastic.snapshots.client import SnapshotWriter
+from everstep.elastic.snapshots.commits import SLOTS, Commits
+from everstep.elastic.snapshots.pace import Pace
+from everstep.elastic.worker.link import AgentLink
+from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
+from everstep.trainer.megatron_loop.adapter.wrapping import around
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.metrics.loggers import Loggers
+from everstep.trainer.megatron_loop.snapshots import pinned_buffers
+from everstep.trainer.megatron_loop.snapshots.network_note import NetworkNote
+from everstep.trainer.megatron_loop.snapshots.snapshot_cost import SnapshotCost
+from everstep.trainer.megatron_loop.snapshots.snapshot_memory import HostMemoryShort, SnapshotMemory
+from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
+from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
+from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.megatron_loop.watch.watch import Watch
+
+NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
+COST = "cost "
+"""The start of the word in which a rank says what a snapshot costs it."""
+
+
+class SnapshotSchedule:
+    """A rank's snapshots under one plan, from the choice of a step to the commit.
+
+    `done` returns the newest step that is done. `small_state` and `proof` return the arguments of
+    `Snapshots.take` for that step.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        watch: Watch,
+        votes: Votes,
+        done: Callable[[], int],
+        small_state: Callable[[], SmallState],
+        proof: Callable[[], Future[Any] | None],
+    ) -> None:
+        self._assignment, self._link, self._interruption = assignment, link, watch.interruption
+        self._watch = watch
+        self._done, self._small_state, self._proof = done, small_state, proof
+        self._memory = SnapshotMemory(assignment, votes, watch.interruption)
+        self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
+        self._snapshots: Snapshots | None = None
+        self.newest = assignment.plan.resume_step - 1
+        """The newest step that was loaded, or of which a snapshot was taken."""
+        self._first_to_commit = self.newest + TRIAL_STEPS * bool(assignment.snapshots.trial)
+        """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
+        self._pace = Pace(assignment.config.megatron.max_snapshot_overhead)
+        self.cost = SnapshotCost()
+        self._note = NetworkNote(assignment)
+        self._votes_on_cost = False
+        self._lacks_memory_since: int | None = None
+        self._reported: SnapshotInterval | None = None
+        self._why_none = ""
+        self._objection = ""
+        """The reason for which this rank votes against snapshots."""
+        self._doubts: set[str] = set()
+
+    # Doing without snapshots.
+
+    def rule_out(self, why: str, *, reports: bool = True) -> None:
+        """Take no snapshots at all, unless `why` is empty. All ranks call this before `start`."""
+        if why and not self._why_none:
+            self._why_none = why
+            if reports:
+                self._report_none(why)
+
+    def give_up(self, why: str) -> None:
+        """Recover from checkpoints from now on. Any rank may call this alone, and at any time.
+
+        This rank takes no more snapshots, and the others stop after the next vote. `why` is a
+        clause that fits after "because". A trusted job only gets a warning.
+        """
+        if self._objection or self._why_none or why in self._doubts:
+            return
+        if self._assignment.config.megatron.is_trusted:
+            self._doubts.add(why)
+            print(f"WARNING: The snapshots are trusted, although {why.partition('; ')[0]}.")
+            return
+        self._objection = why
+        self._report_none(why)
+        if self._snapshots is not None:
+            self._snapshots.problem = why
+
+    def wants_checkpoint(self, newest_saved: int) -> bool:
+        """Return whether to save now, because no new snapshot will replace the loaded one."""
+        since, restore = self._lacks_memory_since, self._assignment.snapshots.restore
+        return restore is not None and since is not None and newest_saved <= since
+
+    # Host memory.
+
+    def _fit_into_memory(self, state: OptimizerState) -> None:
+        size = 0
+        # A checkpoint may have brought such state, which the first snapshot will report.
+        with suppress(StateUnsupported):
+            size = 0 if self._why_none else state.expected_bytes()
+        at_first, later = self._memory.agree(size)
+        if self._memory.problem and self._assignment.snapshots.trial:
+            raise HostMemoryShort(f"The snapshots do not fit, because {self._memory.problem}.")
+        self._use_slots(later)
+        if at_first < later:
+            self._commits.most_slots = 1
+            self._commits.give_up_earlier_plans()
+
+    def use_freed_memory(self) -> None:
+        """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
+
+        If they still do not fit, this turns snapshots off. All ranks must call it.
+        """
+        if self._commits.most_slots >= self._pace.slots or self._commits.committed is None:
+            return
+        # The kernel may take longer to free it than a step may last.
+        with self._watch.during(Activity.SAVING):
+            self._use_slots(self._memory.agree_after_release(self._pace.slots))
+        self._pace.restart_window()
+
+    def _use_slots(self, slots: int) -> None:
+        self._commits.most_slots = self._pace.slots = slots or SLOTS
+        if not slots:
+            self._lacks_memory_since, problem = self._done(), self._memory.problem
+            self.rule_out(problem or "another node lacks host memory", reports=bool(problem))
+            if self._snapshots is not None:
+                self._snapshots.are_on = False
+
+    # The start.
+
+    def start(self, state: OptimizerState, loggers: Loggers, resources: ExitStack) -> Snapshots:
+        """Return the rank's snapshots of `state`, which end with `resources`."""
+        assignment = self._assignment
+        if not assignment.snapshots.saves_first:
+            self._fit_into_memory(state)
+        memory = SnapshotWriter(
+            assignment.snapshots,
+            assignment.node,
+            assignment.spec.token,
+            assignment.plan.generation,
+            assignment.rank,
+            assignment.world_size,
+            pinned_buffers.OF_PROCESS,
+        )
+        # A step's logs reach the disk before its snapshot is committed.
+        around(memory, "finalize", loggers.once_written)
+        self._snapshots = Snapshots(state, memory, self._interruption, are_on=not self._why_none)
+        self._snapshots.problem = self._objection
+        resources.callback(memory.close)
+        resources.callback(self._snapshots.close)
+        if assignment.snapshots.restore is not None:
+            self._continue_from_loaded(self._snapshots, memory)
+        return self._snapshots
+
+    def _continue_from_loaded(self, snapshots: Snapshots, memory: SnapshotWriter) -> None:
+        """Get buffers ready beside the loaded snapshot, which stays until the first commit."""
+        plan = self._assignment.snapshots
+        if plan.restore and plan.fallback and plan.commits_on_load:
+            memory.keep_only(plan.restore)
+        self._commits.awaits_slot = (
+            plan.in_place and len(plan.holders) == self._assignment.world_size
+        )
+        if snapshots.are_on and not (snapshots.problem or plan.saves_first):
+            # A new process has no buffer that the loaded snapshot could give back.
+            is_new = not pinned_buffers.OF_PROCESS.count
+            slots = self._commits.most_slots if is_new else self._commits.usable_slots
+            snapshots.allocate(slots, self._small_state().tensors)
+
+    # Steps.
+
+    def take_if_due(self) -> None:
+        """Start the snapshot of a step after which training continues, if it gets one."""
+        assert self._snapshots is not None
+        if (step := self._done()) < self._first_to_commit:
+            return
+        if self._snapshots.are_on:
+            has_snapshot = self._pace.is_due(step) and self.take()
+            self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
+            has_committed = self._commits.committed is not None
+            self._note.step_ends(self._pace.planned, has_committed=has_committed)
+        else:
+            self.take()
+
+    def take(self) -> bool:
+        """Start a snapshot of the newest step, and return False if no buffer is free for it."""
+        assert self._snapshots is not None
+        step = self._done()
+        self.use_freed_memory()
+        slot = self._commits.take_slot(step)
+        if slot is not None and self._snapshots.are_on:
+            with self.cost.starting():
+                self._snapshots.take(step, slot, self._small_state(), self._proof())
+            self.newest = step
+        return slot is not None
+
+    def ballot(self, *, may_delay: bool) -> list[str]:
+        """Begin a vote, and return what this rank has to say about snapshots in it.
+
+        Unless it `may_delay` that, the vote commits the newest complete snapshot.
+        """
+        assert self._snapshots is not None
+        under_way = self._commits.begin_vote()
+        words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
+        if may_delay and self._snapshots.are_on and self._pace.delays_commit(self._done()):
+            words.append(str(self.newest))
+        if self._votes_on_cost and (cost := self.cost.collect()) is not None:
+            # Two digits leave few different words in the vote, however many ranks there are.
+            words.append(f"{COST}{cost:.2g}")
+        self._votes_on_cost = False
+        if self._snapshots.are_on and self._snapshots.problem:
+            self._report_none(self._snapshots.problem)
+            words.append(NO_SNAPSHOTS)
+        if self._snapshots.are_on and self._commits.needs_memory:
+            fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
+            words += [NO_OLDER] * (not fits)
+        return words
+
+    def count(self, words: Collection[str]) -> int | None:
+        """Act on the result of a vote, and return the step that it commits, if any."""
+        assert self._snapshots is not None
+        if NO_SNAPSHOTS in words:
+            self._snapshots.are_on = False
+            self._use_slots(SLOTS)
+        if costs := [float(word.removeprefix(COST)) for word in words if word.startswith(COST)]:
+            self._pace.adopt(max(costs))
+        incomplete = [int(word) for word in words if word.isdigit()]
+        committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
+        if self._snapshots.are_on and self._assignment.rank == 0:
+            self._report_pace()
+        if committed is not None:
+            self._snapshots.release(committed, self._commits.older)
+        return committed
+
+    # Reports.
+
+    def _report_pace(self) -> None:
+        """Report the interval and the cost with the first commit, and when they have changed."""
+        pace = self._pace
+        if self._commits.committed is None and pace.interval == pace.planned:
+            return
+        origin = self._assignment.plan.generation, self._assignment.spec.member, self._done()
+        report = SnapshotInterval(*origin, pace.interval, "", pace.cause, pace.slots, pace.overhead)
+        if self._reported is None or _differ(self._reported, report):
+            self._reported = report
+            self._link.send(report)
+
+    def _report_none(self, why: str) -> None:
+        self._interruption.check()
+        spec, generation = self._assignment.spec, self._assignment.plan.generation
+        self._link.send(SnapshotInterval(generation, spec.member, self._done(), 1.0, why))
+
+
+def _differ(old: SnapshotInterval, new: SnapshotInterval) -> bool:
+    """Return whether two reports differ by more than noise, which would only fill the journal."""
+    if (old.steps, old.cause, old.buffers) != (new.steps, new.cause, new.buffers):
+        return True
+    if old.overhead is None or new.overhead is None:
+        return old.overhead != new.overhead
+    return not math.isclose(old.overhead, new.overhead, rel_tol=0.2, abs_tol=0.0005)

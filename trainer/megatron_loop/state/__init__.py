@@ -1,0 +1,1 @@
+"""How training state is laid out, converted and checksummed. Nothing here imports Megatron."""

@@ -1,0 +1,1 @@
+"""Lets the ranks agree, through the TCPStore, that a step is sound and committed."""

@@ -1,0 +1,80 @@
+"""Keeps the garbage of an aborted collective out of everything that outlasts a step.
+
+An aborted collective ends without an error, and the kernels behind it pass its garbage on, also to
+ranks that have not heard of any failure. So no rank can tell alone whether its results are sound.
+But each is interrupted before it aborts anything, and can therefore vouch for its own part: if its
+GPU has finished some work before the interruption, none of its aborts has touched that work.
+
+A rank casts a ballot only after it has vouched for all that it launched before. A vote that has a
+result thus proves the work of all ranks, and snapshots, saves, step reports and verdicts each wait
+for one. Guests cast no ballots, so for each of their ranks, one voter waits until it has vouched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import torch
+
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.host_copies import POLL_SECONDS, current_stream
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+
+
+class Soundness:
+    """A rank's part in the proof. `store` is the full replicas' TCPStore.
+
+    If the job's ranks are always killed, nothing is aborted, and the methods do nothing.
+    """
+
+    def __init__(
+        self, assignment: Assignment, store: SignedStore, interruption: Interruption
+    ) -> None:
+        self._is_needed = assignment.config.megatron.may_stay
+        self._store, self._interruption, self._rank = store, interruption, assignment.rank
+        voters = assignment.world_size
+        self._guests = range(voters + self._rank, len(assignment.plan.placement), voters)
+        """The guests' ranks for which this rank waits."""
+        self._unvouched: list[str] = []
+        self._guests_steps = 0
+
+    def of_launched_work(self) -> Callable[[], None]:
+        """Return a function that waits until this rank can vouch for all it has launched so far.
+
+        Another thread may call it. It raises Interrupted if the interruption comes first.
+        """
+        if not self._is_needed:
+            return lambda: None
+        keys, self._unvouched = self._unvouched, []
+        return partial(
+            self._vouch, torch.cuda.current_device(), current_stream().record_event(), keys
+        )
+
+    def vouch_as_guest(self) -> None:
+        """Wait until this guest's newest gradients have left, and tell the voters."""
+        if self._is_needed:
+            self.of_launched_work()()
+            self._guests_steps += 1
+            self._store.set(_key(self._guests_steps, self._rank), b"")
+
+    def rely_on_guests(self) -> None:
+        """Record that the guests' next gradients are part of the launched work."""
+        if self._is_needed:
+            self._guests_steps += 1
+            self._unvouched += [_key(self._guests_steps, rank) for rank in self._guests]
+
+    def _vouch(self, gpu: int, launched: torch.cuda.Event, keys: list[str]) -> None:
+        # A new thread is on GPU 0, which may be the one that has failed.
+        torch.cuda.set_device(gpu)
+        while not (self._interruption.has_come or launched.query()):
+            self._interruption.wait(seconds=POLL_SECONDS)
+        self._interruption.check()
+        for key in keys:
+            self._store.get(key)
+        self._store.delete(keys)
+
+
+def _key(step: int, rank: int) -> str:
+    return f"step {step} is sound on rank {rank}"

@@ -1,0 +1,1 @@
+"""A rank's heartbeats, the evidence about hangs and stragglers, and injected faults."""

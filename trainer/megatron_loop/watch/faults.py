@@ -1,0 +1,138 @@
+"""Fault injection in a rank of Megatron's loop.
+
+`fault_points` maps each fault phase to a point in Megatron's loop. A fault fires once. If
+it makes a GPU slow or faulty, the effect lasts, because the worker passes the fault on with each
+later plan.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from everstep.elastic.faults.in_worker import FaultHook
+from everstep.elastic.faults.injection import injected
+from everstep.elastic.faults.schema import (
+    NUMERICAL_FAULTS,
+    Fault,
+    FaultInjection,
+    FaultPhase,
+    SaveMoment,
+)
+from everstep.elastic.faults.storage import StorageFaults
+from everstep.elastic.protocol.messages import FaultFired, FaultFiredNotice, HealRequested, NewFault
+from everstep.elastic.worker.link import AgentLink, Received
+from everstep.ntp.common.gpu_sleep import cycles_per_millisecond
+from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
+
+DEFAULT_BIT: Final = 20
+
+
+class RankFaults:
+    """Fires the injected faults of one rank. It implements `fault_points.FaultInjector`."""
+
+    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
+        self._link, self._now = link, assignment.spec.clock.now
+        self._cycles = self._added_milliseconds = 0.0
+        save = assignment.config.checkpoint.location
+        self._storage = StorageFaults(assignment.logs.parent, save, self._now)
+        self.follow(gpu, assignment)
+
+    def follow(self, gpu: Gpu, assignment: Assignment) -> None:
+        """Fire those of a GPU's faults that target this rank's position in a new plan."""
+        self._assignment, self._step = assignment, assignment.plan.resume_step
+        started_at = assignment.spec.started_at
+        self._hook = FaultHook(gpu.faults, assignment.node, started_at, self._announce)
+        self._lasting = list(gpu.lasting_faults)
+        self._storage.start(gpu.faults)
+
+    def receive(self, message: Received) -> None:
+        """Handle a message from the node's agent. This runs in the connection's thread."""
+        if isinstance(message, NewFault) and (fault := injected(message)) is not None:
+            self._storage.expect(fault)
+            self._hook.add(fault)
+        elif isinstance(message, FaultFiredNotice):
+            self._hook.forget([message.fault])
+            self._hook.follow_node(message.fault, self._step)
+        elif isinstance(message, HealRequested):
+            self._lasting = [lasting for lasting in self._lasting if lasting.id != message.fault]
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no injected fault is waiting to fire, and none still affects this GPU."""
+        return self._hook.is_empty and not self._lasting
+
+    def is_due(self, phase: FaultPhase, step: int, run: int = 1) -> bool:
+        """Return whether a fault is scheduled for this phase of the step."""
+        if self._hook.is_empty:
+            return False
+        fault = self._hook.due(self._assignment.place, step, phase, self._now(), run=run)
+        return fault is not None and fault.phase is phase
+
+    def fire(
+        self, phase: FaultPhase, step: int, run: int = 1, moment: SaveMoment = SaveMoment.STAGING
+    ) -> None:
+        """Fire the injected fault that is scheduled for this phase of the step, if there is one."""
+        self._step = step
+        if self._hook.is_empty:
+            return
+        if moment is SaveMoment.STAGING:
+            for fault in self._hook.take_for_storage(step, phase, self._now()):
+                if self._storage.fire(fault):
+                    self._announce(fault, step, phase)
+        self._hook.fire(self._assignment.place, step, phase, self._now(), moment, run)
+
+    def slowed(self, step: int, work: Callable[[], Any]) -> Any:
+        """Run `work`, and then keep the GPU busy for the extra time that a slow GPU would need."""
+        fault = self._lasts(step, FaultInjection.SLOW)
+        if fault is None or torch.cuda.is_current_stream_capturing():
+            return work()
+        self._cycles = self._cycles or cycles_per_millisecond()
+        began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+        added_before = self._added_milliseconds
+        began.record()
+        result = work()
+        ended.record()
+        ended.synchronize()
+        # A part of the work may have been slowed already.
+        added = self._added_milliseconds - added_before
+        worked = began.elapsed_time(ended) - added
+        more = max(0.0, worked * ((fault.argument("factor") or 1.0) - 1.0) - added)
+        torch.cuda._sleep(int(more * self._cycles))
+        self._added_milliseconds += more
+        return result
+
+    def output_factor(self, step: int) -> float:
+        """Return the factor by which an injected fault scales the next forward pass's output."""
+        fault = self._lasts(step, *NUMERICAL_FAULTS) or self._take(step, *NUMERICAL_FAULTS)
+        return 1.0 if fault is None else fault.argument("factor") or math.nan
+
+    def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
+        """Inject a bit flip into the first master weight, if one is scheduled for `step`."""
+        if (fault := self._take(step, FaultInjection.BITFLIP)) is not None:
+            given = fault.argument("bit")
+            first = weights().detach().view(-1)[:1].view(torch.uint8)
+            byte, bit = divmod(DEFAULT_BIT if given is None else int(given), 8)
+            first[byte % len(first)] ^= 1 << bit
+
+    def _take(self, step: int, *kinds: FaultInjection) -> Fault | None:
+        if self._hook.is_empty:
+            return None
+        return self._hook.take(kinds, self._assignment.place, step, self._now())
+
+    def _lasts(self, step: int, *kinds: FaultInjection) -> Fault | None:
+        for fault in self._lasting:
+            if fault.kind in kinds and step < (fault.heal_at_step or math.inf):
+                return fault
+        return None
+
+    def _announce(self, fault: Fault, step: int, phase: FaultPhase) -> None:
+        self._link.send(
+            FaultFired(fault.id, self._assignment.spec.member, step, phase, self._now())
+        )
+        if fault.lasts:
+            self._lasting.append(fault)

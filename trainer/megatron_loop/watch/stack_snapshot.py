@@ -1,0 +1,151 @@
+"""Takes stack snapshots of a rank, from which `health.hangs` finds the rank that caused a hang.
+
+everstep cannot see Megatron's collectives, and a rank that waits for another rank may block in any
+line that launches a kernel or reads a result. But a waiting rank's GPU has unfinished work, whereas
+the GPU of a rank that is stuck in its own code is idle.
+"""
+
+from __future__ import annotations
+
+import re
+import sysconfig
+import threading
+import time
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import replace
+from typing import Final
+
+import torch
+
+from everstep.elastic.worker.stack_frames import FRAMES, training_frames
+from everstep.health.hangs import StackSnapshot
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.communicators import status
+from everstep.trainer.megatron_loop.watch.host_work import HostWork
+
+_PYTHON: Final = re.compile(rf"<|{re.escape(sysconfig.get_path('stdlib'))}/(?!\w+-packages/)")
+_PLUMBING: Final = re.compile(
+    r"/(trainer/(megatron_loop|script)|elastic/\w+)/"
+    r"|/torch/(distributed/(distributed_c10d|c10d_logger)|nn/modules/module|autograd/|utils/_c)"
+)
+_IN_COLLECTIVE: Final = re.compile(
+    r"/torch/(distributed/(distributed_c10d|rendezvous)\.py|cuda/\w+\.py:\d+ synchronize$)"
+    # The link to guests is not a torch.distributed group. The host waits there while it connects.
+    r"|/ntp/padded/guest_link\.py"
+)
+_IN_EVERSTEP: Final = re.compile(
+    r"/trainer/megatron_loop/(?!adapter/|communicators/|warm_up/)"
+    r"|/adapter/steps/joint_writes\.py|/elastic/(rendezvous|snapshots)/"
+)
+"""The source files of everstep in which a rank waits for votes, saves and in-memory snapshots.
+
+The excluded folders wrap Megatron's and torch's functions, in which a rank may itself be stuck.
+"""
+_RARE: Final = re.compile(
+    r"/(convert_frame|compile_fx|autotuner|cpp_extension)\.py|/triton/compiler/"
+    r"|/torch/profiler/|/(dist_checkpointing|async_ckpt)/|/gpu_sniff_test\.py"
+    r"| (create_cudagraphs|make_graphed_callables|check_param_hashes_across_dp_replicas)$"
+)
+"""The stack frames of work that occurs in few steps and may take minutes, such as compilation."""
+_AWAITS_HELPERS: Final = re.compile(r"/torch/utils/data/|/_inductor/async_compile\.py|/filelock/")
+"""The stack frames in which a rank sleeps while another process reads data or compiles for it."""
+_AWAITS_SNAPSHOT: Final = re.compile(r"/snapshots\.py:\d+ before_update$")
+"""The wait for the copy of a snapshot, which first pins its memory if that is new."""
+
+
+def identity_of(assignment: Assignment) -> StackSnapshot:
+    """Return a stack snapshot with no stack, which only says which rank this is."""
+    guest = assignment.guest.replicas[0] if assignment.guest else None
+    device = assignment.spec.member.device
+    return StackSnapshot(device, rank=assignment.rank, is_waiting=True, guest=guest)
+
+
+class Locator:
+    """Finds where this rank's training thread is, for hang diagnosis.
+
+    Only the heartbeat thread takes stack snapshots.
+    """
+
+    def __init__(self, gpu: int, heartbeat_seconds: float) -> None:
+        self._heartbeat_seconds = heartbeat_seconds
+        self.stream: torch.cuda.Stream | None = None
+        """The stream on which the rank computes. The training thread sets it."""
+        self.host_worked_at = 0.0
+        """When the host was last seen at work in a long wait, for example on a file."""
+        self._host_work = HostWork()
+        self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (gpu,))
+        self._drained: Future[None] | None = None
+        self._asking, self._is_capturing = threading.Lock(), False
+        around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)
+        around(torch.cuda.CUDAGraph, "capture_end", self._end_capture)
+
+    def stack_snapshot(
+        self,
+        identity: StackSnapshot,
+        step: int,
+        *,
+        is_rare: bool,
+        is_reading: bool,
+        has_lasted: bool,
+    ) -> StackSnapshot:
+        """Return the training thread's stack, and whether the thread waits for another rank.
+
+        The GPU and the process groups are queried only if `has_lasted` is true, which means that
+        the rank has made no progress for some time. `is_reading` means that the rank is in its data
+        loader, and so is not waiting for another rank.
+        """
+        frames = [frame for frame in training_frames() if not _PYTHON.match(frame)]
+        shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
+        if not has_lasted:
+            self._drained, self._host_work = None, HostWork()
+        is_waiting = not is_reading and (
+            not has_lasted
+            or any(map(_IN_COLLECTIVE.search, frames))
+            or any(map(_IN_EVERSTEP.search, frames[:1]))
+            or not self._is_gpu_idle()
+        )
+        if has_lasted and self._is_host_working(frames, is_waiting):
+            self.host_worked_at = time.monotonic()
+        return replace(
+            identity,
+            stack=tuple("/".join(frame.split("/")[-2:]) for frame in shown[:FRAMES]),
+            begun=status.collectives_begun() if has_lasted else {},
+            unfinished=status.first_unfinished() if has_lasted else {},
+            is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
+            is_waiting=is_waiting,
+            step=step,
+        )
+
+    def _is_host_working(self, frames: list[str], is_waiting: bool) -> bool:
+        if is_waiting:
+            # A host that waits for its GPU uses the CPU too, so its threads say nothing.
+            return any(map(_AWAITS_SNAPSHOT.search, frames)) and self._is_gpu_idle()
+        return self._host_work.is_under_way() or any(map(_AWAITS_HELPERS.search, frames))
+
+    def _is_gpu_idle(self) -> bool:
+        if self.stream is None:
+            return True
+        drained = self._drained = self._drained or self._thread.submit(self._drain, self.stream)
+        if wait([drained], self._heartbeat_seconds / 4).not_done:
+            return False
+        self._drained = None
+        return True
+
+    def _drain(self, stream: torch.cuda.Stream) -> None:
+        # `query` would hold the GIL while the driver is blocked, and so stop the heartbeats.
+        with self._asking:
+            if not self._is_capturing:
+                stream.synchronize()
+
+    def _begin_capture(self, call: Call) -> None:
+        """Stop GPU queries, because a CUDA call from another thread would break a graph capture."""
+        with self._asking:
+            self._is_capturing = True
+        call()
+
+    def _end_capture(self, call: Call) -> None:
+        try:
+            call()
+        finally:
+            self._is_capturing = False

@@ -1,0 +1,1 @@
+"""The worker, which starts, keeps and kills the ranks on one GPU. Begin with `supervisor`."""

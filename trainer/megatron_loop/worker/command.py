@@ -1,0 +1,188 @@
+"""A rank at the level "restarts", which runs the user's command untouched, as torchrun does.
+
+The command is a child of this process, and knows nothing of everstep. It reports no steps, so only
+its own timeouts end a hang. Like any rank, this process says how the command ended and waits to be
+killed, or else dies if the GPU may be at fault.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import psutil
+from setproctitle import setproctitle
+
+from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.elastic.faults.schema import FaultPhase
+from everstep.elastic.linux.system_calls import PR_SET_PDEATHSIG, adopt_orphans, call
+from everstep.elastic.protocol.messages import (
+    AgentMessage,
+    ConnectionLost,
+    Quiesce,
+    Quiesced,
+    RecoveryPhase,
+    ScriptEnded,
+    ScriptRaised,
+    WorkerMessage,
+)
+from everstep.elastic.run_files.output import STDERR
+from everstep.elastic.run_files.script_output import TRAINS, mark_of
+from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
+from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
+from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
+from everstep.trainer.megatron_loop.watch.faults import RankFaults
+from everstep.trainer.megatron_loop.worker.command_exits import Cause, cause_of, status_behind_shell
+from everstep.trainer.process.errors import recording_errors
+
+GRACE_SECONDS: Final = 30.0
+"""The time between SIGTERM and SIGKILL after another rank's failure, as under torchrun."""
+POLL_SECONDS: Final = 0.1
+READ_BYTES, READ_LINES, SHOWN_LINES = 1 << 16, 200, 30
+_IGNORED_SIGNALS: Final = (*MANAGERS_SIGNALS, signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ)
+
+
+def run_command(worker: Connection) -> None:
+    """Wait to be assigned a rank, and run the job's command for it."""
+    gpu, assignment = receive(worker)
+    with recording_errors(assignment.spec):
+        adopt_orphans()
+        try:
+            _Command(worker, gpu, assignment).run()
+        finally:
+            end_orphans(but=())
+
+
+class _Command:
+    """One run of the command, with all the processes that it starts."""
+
+    def __init__(self, worker: Connection, gpu: Gpu, assignment: Assignment) -> None:
+        self._worker, self._link = worker, AgentLink(worker)
+        self._gpu, self._assignment = gpu.index, assignment
+        self._sender = assignment.plan.generation, assignment.spec.member
+        self._faults = RankFaults(gpu, assignment, self._link)
+        self._pid = self._output_begins = 0
+        self._status: int | None = None
+        self._must_stop = self._got_sigterm = False
+
+    def run(self) -> None:
+        """Run the command until the worker stops the rank, or is gone."""
+        report = self._start()
+        # The kernel would end only this process with the worker, and leave the command running.
+        call("prctl", PR_SET_PDEATHSIG, 0)
+        with suppress(EOFError, ConnectionError):
+            if report := report or self._wait_for_exit():
+                self._link.send(report)
+            while not self._must_stop:
+                self._listen()
+            self._terminate()
+            self._link.send(Quiesced(*self._sender, None, False, 0.0))
+            while True:
+                self._listen()
+
+    def _start(self) -> WorkerMessage | None:
+        """Start the command, or return why that is impossible."""
+        assignment, script = self._assignment, self._assignment.config.script.called
+        assert script is not None
+        setproctitle(assignment.title)
+        print(mark_of(assignment.rank, assignment.plan.generation, TRAINS), flush=True)
+        self._output_begins = os.fstat(STDERR).st_size
+        # Slurm signals all processes of a job, and the command may then exit before its end.
+        signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_got_sigterm", True))
+        os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+        with suppress(OSError):  # An earlier run's exception must not explain this one's death.
+            assignment.spec.error_file.unlink()
+        command = script.command(os.environ.get("PYTHON_EXEC", sys.executable))
+        try:
+            set_variables(assignment, _show_own_gpus(assignment, self._gpu))
+            self._pid = os.posix_spawnp(command[0], command, os.environ, setsigdef=_IGNORED_SIGNALS)
+        except RendezvousLost as error:
+            return ConnectionLost(*self._sender, str(error))
+        except OSError as error:
+            problem = f"{command[0]} cannot be started: {error.strerror}"
+            return ScriptRaised(*self._sender, 0, problem, problem)
+        for phase in RecoveryPhase:
+            self._link.send(assignment.phase_done(phase))
+        return None
+
+    def _wait_for_exit(self) -> WorkerMessage | None:
+        """Return how the command ended, or None if the ranks are told to stop first."""
+        while self._status is None and not self._must_stop:
+            self._listen()
+            self._faults.fire(FaultPhase.FORWARD, 0)
+            self._reap()
+        if self._status is None or self._must_stop:
+            return None
+        if self._status == 0 or self._got_sigterm:
+            return ScriptEnded(*self._sender, -1, is_early=self._got_sigterm)
+        output = self._last_output()
+        cause, said = cause_of(self._status, output)
+        if cause is Cause.DEVICE:
+            raise RuntimeError(said)
+        if cause is Cause.SIGNAL:
+            end_orphans(but=())
+            exit_like_child(self._status)
+        # A dead peer can cause any error, so the report of the first failure gets a head start.
+        seconds = self._assignment.spec.health.corroboration_seconds
+        until = time.monotonic() + seconds * (2 if cause is Cause.PEER else 0.5)
+        while time.monotonic() < until:
+            self._listen()
+            if self._must_stop:
+                return None
+        if cause is Cause.PEER:
+            return ConnectionLost(*self._sender, said)
+        error = f"exit code {self._status}: {said}".removesuffix(": ")
+        return ScriptRaised(*self._sender, 0, error, "\n".join(output[-SHOWN_LINES:]))
+
+    def _terminate(self) -> None:
+        """Send SIGTERM, and wait for all processes, since a shell may end before its command."""
+        for process in () if self._got_sigterm else psutil.Process().children(recursive=True):
+            with suppress(psutil.Error):
+                process.terminate()
+        while self._reap():
+            self._listen()
+
+    def _listen(self) -> None:
+        if self._worker.poll(POLL_SECONDS):
+            message = msgspec.msgpack.decode(self._worker.recv_bytes(), type=AgentMessage)
+            self._must_stop |= isinstance(message, Quiesce)
+            self._faults.receive(message)
+
+    def _reap(self) -> bool:
+        """Collect the processes that have ended, and return whether any is left."""
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == self._pid:
+                    self._status = status_behind_shell(os.waitstatus_to_exitcode(ended[1]))
+            return True
+        return False
+
+    def _last_output(self) -> list[str]:
+        with suppress(OSError), Path(f"/proc/self/fd/{STDERR}").open("rb") as log:
+            log.seek(max(self._output_begins, log.seek(0, os.SEEK_END) - READ_BYTES))
+            return log.read().decode(errors="replace").splitlines()[-READ_LINES:]
+        return []
+
+
+def _show_own_gpus(assignment: Assignment, gpu: int) -> int:
+    """Number the GPUs of the node's ranks from 0, and return this rank's number.
+
+    Scripts count on a local rank 0, and often take `RANK % LOCAL_WORLD_SIZE` as their GPU. Without
+    this, they would do so on the failed GPU after a spare has replaced it.
+    """
+    own = assignment.spec.member.device
+    devices = [member.device for member in assignment.world if member.device.node == own.node]
+    gpus = [gpu - own.index + device.index for device in devices]
+    listed = os.environ.get("CUDA_VISIBLE_DEVICES")
+    names = [*map(str, range(max(gpus) + 1))] if listed is None else listed.split(",")
+    if gpus != [*range(len(gpus))] and max(gpus) < len(names):
+        os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(names[index] for index in gpus)
+    return devices.index(own)

@@ -1,0 +1,161 @@
+"""The standby process of a worker, which preloads Megatron, waits for a plan, and becomes a rank.
+
+It preloads only what the script was seen to import (`adapter.preloading`). As a fork, it may
+already have modules that the script would import differently, or that `everstep update` has changed
+since. Python cannot import them again, so the process then replaces itself with a new interpreter.
+A `--no-python` wrapper starts one too, but only once the rank is known, since it may read RANK.
+
+Importing this module does not load torch.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from importlib import import_module
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NoReturn
+
+from setproctitle import setproctitle
+
+import everstep
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.linux.system_calls import end_with, memfd_create
+from everstep.elastic.run_files.output import survive_lost_output
+from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
+from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
+from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
+from everstep.trainer.megatron_loop.rank.rank import Rank
+from everstep.trainer.process.errors import recording_errors
+from everstep.trainer.script import code_changes, snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class Standby:
+    """The arguments of a process that makes a script's imports, and later becomes a rank."""
+
+    job: str
+    spec: WorkerSpec
+    first_code: snapshot.Snapshot
+    """The copy of the user's code that the job started with."""
+    files: bytes
+    """The later changes to that code."""
+    wrapper: tuple[str, ...]
+    may_preload: bool
+    start: tuple[Gpu, Assignment | WarmUp] | None = None
+    """The rank that the process was given before it restarted its interpreter."""
+
+    def run(self, worker: Connection, *, is_forked: bool = True) -> NoReturn:
+        """Wait to be assigned a rank, and run it."""
+        with recording_errors(self.spec):
+            setproctitle(f"everstep {self.job} {self.spec.member} standby")
+            if is_forked and self.wrapper:
+                self._start_wrapper(worker)
+            if is_forked:
+                self._use_code(worker)
+            # A large plan does not fit into the socket, and the worker must not wait for it.
+            coming = ThreadPoolExecutor(1).submit(lambda: self.start or receive(worker))
+            if not self._preload():
+                replace(self, may_preload=False, start=coming.result())._restart_interpreter(worker)
+            gpu, order = start = coming.result()
+            files = (order if isinstance(order, WarmUp) else order.snapshots).changed_files
+            if files != self.files:
+                replace(self, files=files, start=start).run(worker)
+            rank = Rank(worker, gpu, self._imports)
+            if isinstance(order, WarmUp):
+                rank.warm_up(order)
+            if self.wrapper or rank.set_variables(order):
+                rank.run(order)
+            rank.wait_to_be_killed()
+
+    @property
+    def code(self) -> snapshot.Snapshot:
+        """The user's code with its changes."""
+        return code_changes.with_changes(self.first_code, self.files)
+
+    @property
+    def _imports(self) -> tuple[snapshot.Import, ...]:
+        return self.code.imports if self.may_preload and not self.wrapper else ()
+
+    def _use_code(self, worker: Connection) -> None:
+        """Switch to the job's present code, in a new interpreter if this one is unfit."""
+        before, code = snapshot.current(), self.code
+        assert before is not None
+        if before is not code:
+            imports = before.imports, code.imports
+            are_alike = before.imports == code.imports or all(map(preloading.is_plain, imports))
+            if not are_alike or _imported_files() & code_changes.changed_paths(before, code):
+                self._restart_interpreter(worker)
+            snapshot.switch_to(code)
+        if preloading.has_foreign_imports(self._imports):
+            self._restart_interpreter(worker)
+
+    def _preload(self) -> bool:
+        """Make the script's imports, and return whether they succeeded without the script."""
+        try:
+            preloading.preload(self._imports)
+        except Exception as error:
+            print(f"everstep: Megatron is not preloaded, because that raised {error!r}.")
+            return False
+        if MEGATRON_LOOP in sys.modules:
+            import_module("everstep.trainer.megatron_loop.rank.generation")
+        return True
+
+    def _start_wrapper(self, worker: Connection) -> NoReturn:
+        gpu, assignment = start = receive(worker)
+        if not (rank := Rank(worker, gpu, ())).set_variables(assignment):
+            rank.wait_to_be_killed()
+        files = assignment.snapshots.changed_files
+        replace(self, files=files, start=start)._restart_interpreter(worker)
+
+    def _restart_interpreter(self, worker: Connection) -> NoReturn:
+        # The process keeps its id, its parent and its descriptors, so the worker notices nothing.
+        kept = Connection(memfd_create("standby"))
+        kept.send(self)
+        os.lseek(kept.fileno(), 0, os.SEEK_SET)
+        for inherited in kept, worker:
+            os.set_inheritable(inherited.fileno(), True)
+        # A wrapper may set PYTHONPATH.
+        path = (
+            f"+= {[str(Path(everstep.__file__).parents[1])]!r}"
+            if self.wrapper
+            else f"= {sys.path!r}"
+        )
+        program = (
+            f"import sys; sys.path {path}; from {__name__} import resume; "
+            f"resume({kept.fileno()}, {worker.fileno()})"
+        )
+        command = [*self.wrapper, sys.executable, "-P", "-c", program]
+        sys.stdout.flush()
+        os.execvp(command[0], command)
+
+
+def resume(kept: int, worker: int) -> NoReturn:
+    """Continue a standby process that has replaced itself with a new Python interpreter.
+
+    It gets file descriptors for its saved inputs and for the connection to its worker.
+    """
+    survive_lost_output()
+    end_with(os.getppid())  # The parent may be a wrapper that does not `exec`.
+    try:
+        os.set_inheritable(worker, False)
+    except OSError:
+        sys.exit(
+            "The --no-python wrapper has closed the rank's connection to everstep. Let it `exec` "
+            "its arguments, or pass --set megatron.protection=restarts."
+        )
+    with Connection(kept) as file:
+        standby: Standby = file.recv()
+    snapshot.switch_to(standby.code)
+    # As in a forked rank, an error must not wait for the script's threads and exit handlers.
+    run_and_exit(lambda: standby.run(Connection(worker), is_forked=False))
+
+
+def _imported_files() -> set[str]:
+    # Asking a lazy module for an attribute may import it.
+    paths = (getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()])
+    return {snapshot.absolute(path) for path in paths if isinstance(path, str)}

@@ -1,0 +1,442 @@
+"""A worker of Megatron's loop: the process that starts, keeps and kills the ranks on one GPU.
+
+The worker carries out the decisions of `elastic.worker.restarts`. It has no threads and never
+initializes CUDA, so it can fork. It keeps a *standby* process ready, which becomes the next rank
+unless the last one has stayed. Other children serve a TCPStore (`worlds`), and check an update
+of the job's command.
+
+While a rank runs, the worker relays all messages between the rank and the agent. That includes
+heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
+same code or signal, so that the agent sees the original failure. Neither holds for a process that
+leaves the script, rests or warms up.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import select
+import signal
+import time
+from contextlib import suppress
+from dataclasses import replace
+from multiprocessing.connection import Connection
+from typing import Final, NamedTuple
+
+import msgspec
+import psutil
+import torch
+from setproctitle import setproctitle
+
+from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+from everstep.elastic.faults.injection import injected
+from everstep.elastic.faults.schema import Fault, without_fired
+from everstep.elastic.linux.system_calls import adopt_orphans
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    AgentMessage,
+    ConnectionLost,
+    FaultFired,
+    FaultFiredNotice,
+    HealRequested,
+    Left,
+    NewFault,
+    PhaseDone,
+    Quiesce,
+    RankMessage,
+    Ready,
+    RecoveryPhase,
+    SaveRequested,
+    Stop,
+    WarmSpares,
+    WorkerHeartbeat,
+    WorkerMessage,
+)
+from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.plan_history import PlanHistory
+from everstep.elastic.protocol.updates import CheckUpdate, Update
+from everstep.elastic.worker import restarts
+from everstep.elastic.worker.link import Assigned
+from everstep.health.classify import describe_exit
+from everstep.health.heartbeat import Activity, ActivityLog
+from everstep.health.probes.process import read_error
+from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.updated import updated
+from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
+from everstep.trainer.megatron_loop.base.children import Child, end_orphans, exit_like_child
+from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
+from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
+from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
+from everstep.trainer.megatron_loop.worker.command_exits import status_behind_shell
+from everstep.trainer.megatron_loop.worker.numa import cpus_near
+from everstep.trainer.megatron_loop.worker.nvlink import domain_of
+from everstep.trainer.megatron_loop.worker.stand_in import StandIn
+from everstep.trainer.megatron_loop.worker.standby import Standby
+from everstep.trainer.megatron_loop.worker.update_checker import UpdateChecker
+from everstep.trainer.process.accelerators import accelerator_of
+from everstep.trainer.process.errors import recording_errors
+from everstep.trainer.script import snapshot
+
+STANDBY_DELAY_SECONDS: Final = 3.0
+"""The time for which a failed worker's successor imports nothing, unless a plan needs it. If a
+spare has taken its rank, the imports would only compete with that recovery."""
+
+
+class _CheckedGpu(NamedTuple):
+    index_on_host: int
+    uuid: str
+    defect: str
+    cpus: set[int]
+    fabric: str
+
+
+class Supervisor:
+    """A worker process, which starts, keeps and kills the ranks on one GPU.
+
+    `agent` is its connection to the node's agent.
+    """
+
+    def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
+        self._agent, self._spec, self._config = agent, spec, config
+        grace_seconds = min(GRACE_SECONDS, spec.health.quiesce_timeout_seconds / 2)
+        self._has_hooks = self._may_preload = not config.megatron.why_no_hooks
+        self._restarts = restarts.Restarts(
+            spec.member,
+            spec.health,
+            may_stay=config.megatron.may_stay,
+            grace_seconds=0.0 if self._has_hooks else grace_seconds,
+        )
+        self._assignment: Assignment
+        self._pause: bytes | None = None
+        """The order to stop that the present rank was sent, if any."""
+        self._plans = PlanHistory()
+        self._faults = list(in_training(spec.faults))
+        self._lasting_faults: tuple[Fault, ...] = ()
+        self._save_request: SaveRequested | None = None
+        self._rank: Child | None = None
+        self._standby: Child | None = None
+        self._store: Child | None = None
+        self._next_store: Child | None = None
+        """The store's successor, which is forked while the ranks leave their step."""
+        self._checker: UpdateChecker | None = None
+        self._is_rank_beating = False
+        self._stand_in = StandIn(
+            spec.health.heartbeat_seconds, spec.health.heartbeat_timeout_seconds
+        )
+        self._log = ActivityLog(*spec.member, time.monotonic())
+        self._gpu = 0
+        self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
+        self._from_rank = msgspec.msgpack.Decoder(list[RankMessage])
+
+    def run(self) -> None:
+        """Handle messages and process exits until the job is over, or the node's agent is gone."""
+        spec = self._spec
+        adopt_orphans()
+        signal.signal(PRINT_STACKS, self._pass_signal_on)
+        self._gpu, accelerator, defect, cpus, fabric = self._check_gpu()
+        if self._config.script.numa_binding:
+            os.sched_setaffinity(0, cpus)
+        # A library may read this while a standby preloads it.
+        os.environ["LOCAL_RANK"] = str(self._gpu)
+        # Otherwise the title erases /proc/PID/environ, which identifies the job of this process.
+        os.environ.setdefault("SPT_NOENV", "1")
+        setproctitle(f"everstep {self._config.job} {spec.member} worker")
+        is_recovering = spec.member.incarnation > 1 and self._config.megatron.may_stay
+        standby_at = time.monotonic() + is_recovering * STANDBY_DELAY_SECONDS
+        self._send(Ready(spec.member, accelerator, defect, fabric))
+        beat_at = 0.0
+        while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
+            if (now := time.monotonic()) >= beat_at:
+                beat_at = now + spec.health.heartbeat_seconds
+                self._decide(restarts.Tick())
+                self._check_store()
+                if now >= standby_at and self._rank is None:
+                    self._fork_standby()
+                if self._rank is None or not (self._is_running and self._is_rank_beating):
+                    self._send(WorkerHeartbeat(self._log.heartbeat(now)))
+                else:
+                    cpu_seconds = self._cpu_seconds(self._rank)
+                    if (heartbeat := self._stand_in.heartbeat(now, cpu_seconds)) is not None:
+                        self._send(WorkerHeartbeat(heartbeat))
+
+    @property
+    def _is_running(self) -> bool:
+        return self._restarts.stage is restarts.Stage.RUNNING
+
+    def _serve(self, timeout: float) -> bool:
+        """Handle the next event, and return whether the worker continues."""
+        rank, ready = self._rank, select.poll()
+        ready.register(self._agent, select.POLLIN)
+        if rank is not None:
+            ready.register(rank.sentinel, select.POLLIN)
+            if not rank.connection.closed:
+                ready.register(rank.connection, select.POLLIN)
+        if self._checker is not None:
+            ready.register(self._checker.child.connection, select.POLLIN)
+        readable = {descriptor for descriptor, _ in ready.poll(1000 * timeout)}
+        if self._checker is not None and self._checker.child.connection.fileno() in readable:
+            self._send(self._checker.result())
+            self._checker = None
+        if rank is not None:
+            self._read_rank(rank)
+            if rank.sentinel in readable:
+                self._rank_ended(rank)
+        return self._agent.fileno() not in readable or self._read_agent()
+
+    def _read_agent(self) -> bool:
+        try:
+            data = self._agent.recv_bytes()
+        except (EOFError, OSError):
+            return False
+        match message := self._from_agent.decode(data):
+            case Stop():
+                return False
+            case Quiesce() | WarmSpares():
+                self._decide(message)
+                return True
+            case Adopt() | PlanChange():
+                self._plans.add(message)
+                plan = self._plans.newest()
+                assert plan is not None, "a plan was just added"
+                self._decide(Adopt(plan))
+                return True
+            case CheckUpdate():
+                if message.member == self._spec.member:
+                    self._check_update(message)
+                return True
+            case SaveRequested():
+                self._save_request = message
+            case FaultFiredNotice(fired):
+                self._faults = without_fired(self._faults, [fired])
+            case HealRequested(healed):
+                self._lasting_faults = tuple(f for f in self._lasting_faults if f.id != healed)
+            case NewFault() if (fault := injected(message)) is not None:
+                # An immediate fault must not fire in a spare that gets a position later.
+                self._faults += [fault] * (fault.at_step is not None or self._is_running)
+        if self._is_running:
+            self._tell_rank(data)
+        return True
+
+    def _read_rank(self, rank: Child) -> None:
+        while not rank.connection.closed and rank.connection.poll():
+            try:
+                messages = self._from_rank.decode(rank.connection.recv_bytes())
+            except (EOFError, OSError):
+                rank.connection.close()
+                return
+            last = messages[-1]
+            if isinstance(last, WorkerHeartbeat):
+                self._is_rank_beating = True
+                self._stand_in.heard(last.heartbeat, time.monotonic())
+            if isinstance(last, PhaseDone) and last.phase is RecoveryPhase.RESUME:
+                # Forking sooner would make the standby's imports compete with the recovery.
+                self._fork_standby()
+            fired = {message.fault for message in messages if isinstance(message, FaultFired)}
+            self._lasting_faults += tuple(f for f in self._faults if f.id in fired and f.lasts)
+            self._faults = [fault for fault in self._faults if fault.id not in fired]
+            if isinstance(last, Left):
+                # The script's next run would start its daemons a second time.
+                end_orphans(but=self._children)
+            self._decide(*messages)
+
+    def _rank_ended(self, rank: Child) -> None:
+        self._rank, code = None, rank.join()
+        if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
+            self._may_preload = False
+            if self._is_running:
+                end_orphans(but=self._children)
+                self._assign()
+                return
+        status = status_behind_shell(code) if self._config.script.wrapper else code
+        how = read_error(self._spec.error_file) or describe_exit(status)
+        ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
+        if self._restarts.is_failure(ended):
+            exit_like_child(status)
+        # The agent would take this error for the cause of a later failure.
+        with suppress(OSError):
+            self._spec.error_file.unlink()
+        end_orphans(but=self._children)
+        self._decide(ended)
+
+    def _decide(self, *events: restarts.Event) -> None:
+        was_running, now = self._is_running, self._spec.clock.now()
+        reports: list[WorkerMessage] = []
+        for effect in (it for event in events for it in self._restarts.handle(event, now)):
+            match effect:
+                case restarts.StartRank():
+                    self._start_rank(effect)
+                case restarts.StartWarmUp(command):
+                    self._start_warm_up(command)
+                case restarts.StopRank(order):
+                    self._pause = msgspec.msgpack.encode(order)
+                    self._tell_rank(self._pause)
+                    if order.in_place and self._store and not self._next_store:
+                        self._next_store = Child(host_store, self._connections)
+                case restarts.RestAsSpare():
+                    self._tell_rank(msgspec.msgpack.encode(Assigned(None)))
+                case restarts.KillRank():
+                    assert self._rank is not None
+                    self._rank.kill()
+                case _:
+                    reports.append(effect)
+        if was_running and not self._is_running:
+            # If the heartbeats still showed the rank as starting, the agent would report a hang.
+            self._show(Activity.AWAITING_PLAN, 0)
+        if not self._restarts.needs_store:
+            self._end_store()
+        if reports:
+            self._send(*reports)
+
+    def _start_rank(self, start: restarts.StartRank) -> None:
+        assert start.plan.snapshots is not None
+        config = updated(self._config, start.plan.snapshots.command)
+        self._assignment = Assignment(self._spec, config, start.plan, start.place)
+        self._pause = None
+        self._assign()
+        self._host_store(self._assignment)
+
+    def _assign(self) -> None:
+        """Give the assignment to the resting process, or else to the standby."""
+        self._is_rank_beating = False
+        health = self._spec.health
+        self._stand_in = StandIn(health.heartbeat_seconds, health.heartbeat_timeout_seconds)
+        # A command without hooks shows no progress, so it has no deadline either.
+        if self._has_hooks:
+            self._show(Activity.REBUILD, self._assignment.plan.generation)
+        gpu = Gpu(self._gpu, tuple(self._faults), self._lasting_faults)
+        start = pickle.dumps((gpu, replace(self._assignment, save_request=self._save_request)))
+        if self._rank is None:
+            self._wake_standby(start)
+        else:
+            self._tell_rank(msgspec.msgpack.encode(Assigned(start)))
+        if self._pause is not None:
+            self._tell_rank(self._pause)
+
+    def _start_warm_up(self, command: Update | None) -> None:
+        files = command.files if command else b""
+        order = WarmUp(self._spec, updated(self._config, command), files)
+        self._wake_standby(pickle.dumps((Gpu(self._gpu), order)))
+        # A plan may need this GPU before the warm-up is over.
+        self._fork_standby()
+
+    def _wake_standby(self, start: bytes) -> None:
+        if self._standby is not None and self._standby.has_ended:
+            self._standby.join()
+            self._standby = None
+        self._rank, self._standby = self._fork_standby(), None
+        self._tell_rank(start)
+
+    def _fork_standby(self) -> Child:
+        """Return the process that waits to become the next rank, and fork one if there is none."""
+        if self._standby is None:
+            main = self._next_standby().run if self._has_hooks else run_command
+            self._standby = Child(main, self._connections)
+        return self._standby
+
+    def _next_standby(self) -> Standby:
+        config, plan, code = self._config, self._plans.newest(), snapshot.current()
+        assert code is not None, "Every script has a snapshot."
+        files = plan.snapshots.changed_files if plan and plan.snapshots else b""
+        wrapper = config.script.wrapper
+        return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
+
+    def _host_store(self, assignment: Assignment) -> None:
+        """Replace the TCPStore. All ranks wait for the new one, so it comes first."""
+        store = None
+        if hosts_store(assignment):
+            store, self._next_store = self._next_store or Child(host_store, self._connections), None
+            # `_check_store` notices if the process has died.
+            with suppress(OSError):
+                store.connection.send(assignment)
+        self._end_store()
+        self._store = store
+
+    def _end_store(self) -> None:
+        for store in filter(None, (self._store, self._next_store)):
+            store.kill()
+            store.join()
+        self._store = self._next_store = None
+
+    def _check_store(self) -> None:
+        """Report the end of the TCPStore, for which starting ranks would wait forever."""
+        if self._store is not None and self._store.has_ended:
+            why = f"its TCPStore: {describe_exit(self._store.join())}"
+            self._store = None
+            self._send(ConnectionLost(self._assignment.plan.generation, self._spec.member, why))
+
+    def _check_update(self, order: CheckUpdate) -> None:
+        if self._checker is not None:
+            self._checker.end()
+            self._checker = None
+        seconds = self._spec.health.spawn_timeout_seconds
+        self._checker = UpdateChecker(self._config, order, seconds, self._connections)
+
+    @property
+    def _children(self) -> list[Child]:
+        checker = self._checker.child if self._checker else None
+        return [
+            child
+            for child in (self._rank, self._standby, self._store, self._next_store, checker)
+            if child is not None
+        ]
+
+    @property
+    def _connections(self) -> list[Connection]:
+        """This process's open connections, which a newly forked child must close."""
+        return [self._agent, *(child.connection for child in self._children)]
+
+    def _show(self, activity: Activity, generation: int) -> None:
+        """Set the activity shown in this worker's heartbeats while its rank sends none."""
+        self._log.begin(activity, 0, time.monotonic(), generation=generation, cold=True)
+
+    def _cpu_seconds(self, rank: Child) -> float:
+        """Return a rank's CPU time. Behind a wrapper, Python may be any of its descendants."""
+        first, seconds = psutil.Process(rank.pid), 0.0
+        below = first.children(recursive=True) if self._config.script.wrapper else ()
+        for process in first, *below:
+            with suppress(psutil.NoSuchProcess):
+                seconds += sum(process.cpu_times()[:2])
+        return seconds
+
+    def _check_gpu(self) -> _CheckedGpu:
+        """Test this worker's GPU in a child."""
+
+        def main(connection: Connection) -> None:
+            with recording_errors(self._spec):
+                connection.send(_checked_gpu(self._spec, self._config))
+
+        checking = Child(main, [self._agent])
+        try:
+            found: _CheckedGpu = checking.connection.recv()
+        except EOFError:
+            exit_like_child(checking.join())
+        checking.join()
+        return found
+
+    def _send(self, *messages: WorkerMessage) -> None:
+        self._agent.send_bytes(msgspec.msgpack.encode(messages))
+
+    def _tell_rank(self, data: bytes) -> None:
+        if self._rank is not None:
+            # A rank that died meanwhile is noticed by its sentinel.
+            with suppress(OSError):
+                self._rank.connection.send_bytes(data)
+
+    def _pass_signal_on(self, number: int, _: object) -> None:
+        if self._rank is not None:
+            os.kill(self._rank.pid, number)
+
+
+def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:
+    index = accelerator_of(spec.member.device, config.cluster, torch.cuda.device_count())
+    if index is None:
+        if not config.megatron.why_no_hooks:
+            raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
+        index, device = spec.member.device.index, torch.device("cpu")
+    else:
+        torch.cuda.set_device(device := torch.device("cuda", index))
+    defect = find_defect(spec, config, getattr(torch, config.train.dtype), device)
+    cpus = cpus_near(index, config.script.numa_binding)
+    uuid = accelerator_name(device)
+    return _CheckedGpu(index, uuid, defect, cpus, domain_of(uuid))

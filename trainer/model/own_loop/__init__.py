@@ -1,0 +1,1 @@
+"""Defines and measures the model of everstep's own loop."""

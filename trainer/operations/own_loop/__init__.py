@@ -1,0 +1,1 @@
+"""The commands that only everstep's own loop has."""

@@ -1,0 +1,1 @@
+"""Runs a script's model, data and loss on everstep's own loop."""

@@ -1,0 +1,1 @@
+"""The output of commands for a job on everstep's own loop."""

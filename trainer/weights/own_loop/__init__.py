@@ -1,0 +1,1 @@
+"""The checkpoint files and the initial weights of everstep's own loop."""
