@@ -85,6 +85,7 @@ nav:
       - benchmarks.md
       - tested.md
       - glossary.md
+      - contributing.md
       - development.md
       - changelog.md
   - everstep's own loop:

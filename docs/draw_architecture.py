@@ -36,14 +36,14 @@ class Box(NamedTuple):
 
 
 BOXES: Mapping[str, Box] = {
-    "trainer.cli": Box(1.2, 0, "commands"),
+    "trainer.cli": Box(2.6, 0, "commands"),
     "trainer.operations": Box(1.2, 1, "scale, chaos, profile"),
-    "trainer.verify": Box(0, 1, "beside torchrun"),
+    "trainer.verify": Box(4, 1, "beside torchrun"),
     "trainer.views": Box(1.1, 3, "status, reports"),
     "trainer.inspection": Box(2.6, 1, "checks of a script"),
     "trainer.launch": Box(1.8, 2, "preparing a run"),
     "trainer.own_loop": Box(2.5, 3, "everstep's loop, frozen"),
-    "trainer.megatron_loop": Box(2.5, 5, "Megatron's loop, see below"),
+    "trainer.megatron_loop": Box(3, 5, "see the last panel"),
     "trainer.weights": Box(1.8, 4, "import and export"),
     "trainer.numerics": Box(1, 6, "spikes, culprits"),
     "trainer.burn_in": Box(2.2, 6, "GPU tests"),
@@ -87,7 +87,7 @@ BOXES: Mapping[str, Box] = {
     f"{DETAIL}.watch": Box(1.6, 4, "hangs, stragglers"),
     f"{DETAIL}.metrics": Box(2.7, 4, "TensorBoard, W&B"),
     f"{DETAIL}.communicators": Box(1.6, 5, "NCCL groups"),
-    f"{DETAIL}.warm_up": Box(3.9, 2, "warm spares"),
+    f"{DETAIL}.warm_up": Box(4, 3, "warm spares"),
     f"{DETAIL}.adapter": Box(2.7, 6, "hooks in Megatron"),
     f"{DETAIL}.base": Box(0.9, 7, "assignment, errors"),
     f"{DETAIL}.state": Box(2.7, 7, "layouts, checksums"),

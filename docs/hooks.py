@@ -18,6 +18,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 OUTSIDE: Final = {
     "index.md": ROOT / "README.md",
     "changelog.md": ROOT / "CHANGELOG.md",
+    "contributing.md": ROOT / "CONTRIBUTING.md",
     "examples.md": ROOT / "examples/README.md",
     **{f"example-{path.parent.name}.md": path for path in ROOT.glob("examples/*/README.md")},
 }
@@ -32,7 +33,7 @@ log = logging.getLogger("mkdocs.hooks")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    """Add the README, the changelog and the examples to the site."""
+    """Add the pages outside docs/, such as the README, to the site."""
     for name, path in OUTSIDE.items():
         files.append(File.generated(config, name, abs_src_path=str(path)))
 

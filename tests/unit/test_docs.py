@@ -15,7 +15,8 @@ from docs.reference.pages import PAGES, generate
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
-    *(ROOT / name for name in ("README.md", "CHANGELOG.md", "tests/emulator/README.md")),
+    *sorted(ROOT.glob("*.md")),
+    ROOT / "tests/emulator/README.md",
     *sorted((ROOT / "docs").glob("*.md")),
     *sorted(ROOT.glob("examples/**/README.md")),
 ]
