@@ -1,7 +1,8 @@
 """Whole recoveries as text that a person can read, performed by one controller and by many.
 
-A new scenario is a new file in `transcripts`; `transcript` describes the format.
-EVERSTEP_REWRITE=1 rewrites the output in them; read the difference before you keep it.
+A new scenario is a new file in its loop's folder in `transcripts`.
+`transcript` describes the format, and `own_loop_grammar` has the commands.
+EVERSTEP_REWRITE=1 rewrites the output in the files; read the difference before you keep it.
 """
 
 from __future__ import annotations
@@ -10,22 +11,30 @@ import os
 from pathlib import Path
 
 import pytest
+from own_loop_grammar import COMMANDS, OWN_LOOP
 from stage import Stage
-from transcript import COMMANDS, TranscriptError, perform
+from transcript import IMPOSSIBLE, TranscriptError, perform
 
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.topology import Member
 
-TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
+FOLDER = Path(__file__).parent / "transcripts"
+GRAMMARS = {"own_loop": OWN_LOOP}
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
 
 
-@pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
+def for_transcripts_of(loop: str) -> pytest.MarkDecorator:
+    paths = sorted(FOLDER.glob(f"{loop}/*.txt"))
+    return pytest.mark.parametrize("path", paths, ids=lambda it: f"{it.parent.name}/{it.stem}")
+
+
+@for_transcripts_of("*")
 def test_a_controller_does_what_the_transcript_says(path: Path) -> None:
-    text, _ = perform(path.read_text(), path.name)
+    text, _ = perform(path.read_text(), path.name, GRAMMARS[path.parent.name])
     if REWRITE:
         path.write_text(text)
     assert text == path.read_text()
+    assert IMPOSSIBLE not in text
 
 
 def known_steps(stage: Stage) -> dict[Member, int]:
@@ -35,13 +44,13 @@ def known_steps(stage: Stage) -> dict[Member, int]:
     }
 
 
-@pytest.mark.parametrize("path", TRANSCRIPTS, ids=lambda path: path.stem)
+@for_transcripts_of("own_loop")
 def test_a_transcript_ends_alike_if_every_event_meets_another_controller(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    _, one = perform(path.read_text(), path.name)
+    _, one = perform(path.read_text(), path.name, OWN_LOOP)
     monkeypatch.setattr(Stage, "successors", True)
-    _, many = perform(path.read_text(), path.name)
+    _, many = perform(path.read_text(), path.name, OWN_LOOP)
     assert many.controller.phase is one.controller.phase
     assert many.controller.generation == one.controller.generation
     assert many.controller.plans == one.controller.plans
@@ -67,7 +76,7 @@ def test_a_line_that_is_not_understood_is_named_with_file_and_number(
 ) -> None:
     text = f"# Two nodes.\njob replicas=2\n\n2 node0 has ready: node0/0#1, node0/1#1\n{line}\n"
     with pytest.raises(TranscriptError) as caught:
-        perform(text, "scenario.txt")
+        perform(text, "scenario.txt", OWN_LOOP)
     message = str(caught.value)
     assert message.startswith(f"scenario.txt:5: {line!r}: {problem}")
     if problem == "no command":
@@ -84,4 +93,4 @@ def test_a_line_that_is_not_understood_is_named_with_file_and_number(
 )
 def test_a_transcript_begins_with_a_valid_job(line: str, problem: str) -> None:
     with pytest.raises(TranscriptError, match=rf"(?s)scenario.txt:1: '{line}': .*{problem}"):
-        perform(f"{line}\n", "scenario.txt")
+        perform(f"{line}\n", "scenario.txt", OWN_LOOP)
