@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.controller import DEFAULT_RERUNS, Controller
 from everstep.elastic.controller.events import (
@@ -43,6 +44,7 @@ from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
+    Failed,
     Finalized,
     NodeProgress,
     NodeReport,
@@ -94,12 +96,13 @@ class MegatronStage:
         recorder: Recorder | None = None,
         on_disk: tuple[HeldSnapshot, ...] | None = (),
         reruns: RerunConfig = DEFAULT_RERUNS,
+        limits: HealthConfig = LIMITS,
     ) -> None:
         self.shape = shape or shape_of()
         self.devices = devices_of(self.shape, spares=spares)
         self.checkpoints, self.successors = checkpoints, successors
         self.now = 0.0
-        self.on_disk, self.reruns = on_disk, reruns
+        self.on_disk, self.reruns, self.limits = on_disk, reruns, limits
         self.saved_steps: tuple[int, ...] = ()
         """The checkpoints that the leader finds in --save."""
         self.effects: list[Effect] = []
@@ -122,7 +125,7 @@ class MegatronStage:
     def succeed(self) -> None:
         """Another controller takes over, from the store and the journal alone."""
         recorded = read_snapshot(self._stored.values())
-        settings = LIMITS, self.now, recorded, self.checkpoints, self.reruns
+        settings = self.limits, self.now, recorded, self.checkpoints, self.reruns
         self.controller = Controller(self.shape, self.devices, *settings)
         self._keep(self.controller.begin(self._journaled, self.now))
         if recorded.stop_requested is not None:
@@ -192,9 +195,13 @@ class MegatronStage:
 
     def kill(self, device: DeviceId, **record: Any) -> Member:
         """A worker fails, and its agent writes a record with these fields."""
-        member = self.ready.pop(device)
+        return self.fail(failed(self.ready[device], self.now), **record)
+
+    def fail(self, report: Failed, **record: Any) -> Member:
+        """Like `kill`, for any kind of failure."""
+        member = self.ready.pop(device := report.failure.device)
         self._statuses.pop(member, None)
-        self.handle(failed(member, self.now))
+        self.handle(report)
         self.record(device.node, **record)
         return member
 

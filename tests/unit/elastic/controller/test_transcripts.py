@@ -1,7 +1,7 @@
 """Whole recoveries as text that a person can read, performed by one controller and by many.
 
 A new scenario is a new file in its loop's folder in `transcripts`.
-`transcript` describes the format, and `own_loop_grammar` has the commands.
+`transcript` describes the format, and `megatron_grammar` and `own_loop_grammar` have the commands.
 EVERSTEP_REWRITE=1 rewrites the output in the files; read the difference before you keep it.
 """
 
@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 import pytest
+from megatron_grammar import MEGATRON_LOOP
 from own_loop_grammar import COMMANDS, OWN_LOOP
 from stage import Stage
 from transcript import IMPOSSIBLE, TranscriptError, perform
@@ -19,7 +20,7 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.protocol.topology import Member
 
 FOLDER = Path(__file__).parent / "transcripts"
-GRAMMARS = {"own_loop": OWN_LOOP}
+GRAMMARS = {"megatron_loop": MEGATRON_LOOP, "own_loop": OWN_LOOP}
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
 
 
@@ -35,6 +36,11 @@ def test_a_controller_does_what_the_transcript_says(path: Path) -> None:
         path.write_text(text)
     assert text == path.read_text()
     assert IMPOSSIBLE not in text
+
+
+def test_an_event_that_the_controller_did_not_allow_is_marked_in_the_output() -> None:
+    text, _ = perform("job replicas=2\n1 the ranks stop\n", "scenario.txt", MEGATRON_LOOP)
+    assert text.endswith(f"{IMPOSSIBLE}the ranks were not told to stop\n")
 
 
 def known_steps(stage: Stage) -> dict[Member, int]:

@@ -59,16 +59,6 @@ def test_failures_that_are_days_apart_never_halt_the_job():
     assert stage.finish is None and stage.entries("still_running")
 
 
-def test_a_crash_loop_tries_a_spare_and_then_halts():
-    stage = started(spares=1)
-    for _ in range(2):
-        stage.raises(0, 1, error="exit code 1")
-        stage.run()
-    assert stage.ranks[1].device == stage.devices[3]
-    stage.raises(0, 1, error="exit code 1")
-    assert stage.finish.outcome == "halted" and "3 times in a row" in stage.finish.reason
-
-
 def test_errors_that_follow_from_a_kill_are_no_crash_loop():
     stage = started()
     for _ in range(4):
