@@ -116,9 +116,9 @@ def read_access(config: StoreConfig) -> EtcdAccess:
     """Read the configured certificate files and password, and return the connection details.
 
     Raises:
-        ValueError: A file cannot be read, or the password's environment variable is not set.
+        ValueError: A file is unreadable or empty, or the password's variable is not set.
     """
-    return EtcdAccess(
+    access = EtcdAccess(
         endpoints=config.endpoints,
         user=config.user,
         password=_password(config),
@@ -128,6 +128,12 @@ def read_access(config: StoreConfig) -> EtcdAccess:
         server_name=config.server_name,
         source=config,
     )
+    # gRPC aborts the process if it gets only one of the two, as while a file is being rewritten.
+    if access.certificate and not access.key:
+        raise ValueError(f"store.key: {config.key} is empty. It must hold the key of store.cert.")
+    if access.key and not access.certificate:
+        raise ValueError(f"store.cert: {config.cert} is empty. It must hold a PEM certificate.")
+    return access
 
 
 def _password(config: StoreConfig) -> str:

@@ -88,3 +88,18 @@ def test_a_missing_certificate_is_named(tmp_path: Path) -> None:
     config = StoreConfig(kind="etcd", endpoints=ONE, ca=missing)
     with pytest.raises(ValueError, match=rf"store\.ca: Cannot read {missing}"):
         read_access(config)
+
+
+@pytest.mark.parametrize("setting", ["cert", "key"])
+def test_a_file_that_is_empty_during_a_rotation_is_not_used(tmp_path: Path, setting: str) -> None:
+    files = {name: tmp_path / name for name in ("ca", "cert", "key")}
+    for file in files.values():
+        file.write_bytes(b"old")
+    config = StoreConfig(kind="etcd", endpoints=ONE, **files)
+    access = read_access(config)
+    files[setting].write_bytes(b"")
+    assert access.renewed() is None
+    with pytest.raises(ValueError, match=rf"store\.{setting}: {files[setting]} is empty"):
+        read_access(config)
+    files[setting].write_bytes(b"new")
+    assert access.renewed() is not None
