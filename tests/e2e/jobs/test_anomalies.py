@@ -66,9 +66,10 @@ LAYOUTS = {
 }
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     "layout",
-    ["uneven", *(pytest.param(name, marks=pytest.mark.chaos) for name in ("full", "stages"))],
+    ["uneven", *(name for name in ("full", "stages"))],
 )
 def test_a_wrong_device_is_found_in_the_same_step(layout: str, tmp_path: Path, calm: Run) -> None:
     before, shape, once, always, erred, guilty = LAYOUTS[layout]
@@ -109,9 +110,8 @@ def test_what_a_spike_comes_from_is_found_without_any_nan(tolerance: float, tmp_
     assert run.summary["lost_steps"] == 0
 
 
-@pytest.mark.parametrize(
-    "policy", ["continue", pytest.param("skip_batch", marks=pytest.mark.chaos)]
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize("policy", ["continue", "skip_batch"])
 def test_bad_data_cost_their_own_update(policy: str, tmp_path: Path, calm: Run) -> None:
     run = run_job(tmp_path / "job", [BAD_DATA], [*SMALL, f"rerun.on_correct_result={policy}"])
     assert run.exit_code == 0, run.output
@@ -154,6 +154,7 @@ def test_after_a_rollback_the_job_is_as_if_it_never_had_the_data(tmp_path: Path)
     assert compare_runs(run.directory, without.directory, 0.0).equal
 
 
+@pytest.mark.chaos
 def test_a_job_that_is_to_end_then_goes_on_with_the_same_command(tmp_path: Path) -> None:
     run = run_job(tmp_path / "job", [BAD_DATA], [*SMALL, "rerun.on_correct_result=halt"])
     assert run.exit_code == 17, run.output
@@ -177,6 +178,7 @@ def test_each_step_may_run_twice_to_report_how_far_runs_differ(tmp_path: Path, c
 ALONE = (*SMALL, "parallel.replicas=1", "cluster.nodes=1")
 
 
+@pytest.mark.chaos
 def test_without_another_replica_other_devices_repeat_the_step(tmp_path: Path, calm: Run) -> None:
     faults = [wrong(4, (0, 0, 1), persistent=True)]
     run = run_job(

@@ -56,6 +56,7 @@ def check_checkpoints(run: Run) -> list[Checkpoint]:
     return list(found)
 
 
+@pytest.mark.chaos
 def test_a_job_that_loses_a_worker_saves_at_both_layouts(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:

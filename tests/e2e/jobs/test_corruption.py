@@ -1,8 +1,4 @@
-"""Real jobs in which bits flip in a device's memory.
-
-CI runs a seed for parameters and for a moment, ``make chaos`` twenty with three
-replicas.
-"""
+"""Real jobs in which bits flip in a device's memory."""
 
 from __future__ import annotations
 
@@ -62,11 +58,12 @@ def check_found(run: Run, step: int, replica: int, slot: int) -> None:
     assert run.summary["failures"] == []
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     "state",
     [
         "master",
-        *(pytest.param(f"{it}_moment", marks=pytest.mark.chaos) for it in ("first", "second")),
+        *(f"{it}_moment" for it in ("first", "second")),
     ],
 )
 def test_a_bit_that_flips_at_rest_changes_nothing(state: str, tmp_path: Path, clean: Run) -> None:
@@ -86,11 +83,13 @@ def test_a_wrong_sum_of_gradients_is_never_applied(tmp_path: Path, clean: Run) -
     assert compare_runs(run.directory, clean.directory, 0.0).equal
 
 
+@pytest.mark.chaos
 def test_two_replicas_settle_it_where_it_happens_at_rest(tmp_path: Path) -> None:
     run = run_job(tmp_path / "job", [flip(2 * EVERY, 1, 1)], TWO_REPLICAS)
     check_found(run, 2 * EVERY, 1, 1)
 
 
+@pytest.mark.chaos
 def test_a_tie_rolls_back_to_a_checkpoint_of_before(tmp_path: Path) -> None:
     tied = [*TWO_REPLICAS, "checkpoint.every_steps=2", "checkpoint.keep=5"]
     run = run_job(tmp_path / "job", [flip(EVERY + 1, 1, 1)], tied)

@@ -12,6 +12,8 @@ from tests.e2e.jobs.launcher import ONE_PIECE, run_job
 from tests.e2e.jobs.sequences import FAULTS, random_faults
 from tests.e2e.jobs.test_sequences import JOB
 
+pytestmark = pytest.mark.chaos
+
 IN_NODES = (
     *("cluster.nodes=6", "cluster.devices_per_node=2", "cluster.tensor_across_nodes=false"),
     *("parallel.tensor=2", "parallel.pipeline=2", "parallel.replicas=3"),
@@ -41,7 +43,7 @@ def given_the_same_sizes(run, folder, settings):
     return run_job(folder, overrides=[*settings, *ONE_PIECE, f"train.batch_ramp={ramp}"])
 
 
-@pytest.mark.parametrize("divided", [False, pytest.param(True, marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("divided", [False, True])
 def test_all_three_change_nothing_and_the_job_goes_on_at_another_layout(tmp_path, divided):
     job = [*with_tokens(tmp_path), "train.steps=50", "train.seq_length=16", "model.hidden_size=32"]
     job += ["model.num_query_groups=1", "train.global_batch_size=24", "train.micro_batch_size=4"]
@@ -67,7 +69,6 @@ def test_all_three_change_nothing_and_the_job_goes_on_at_another_layout(tmp_path
     assert now["learning_rate"] == was["learning_rate"]
 
 
-@pytest.mark.chaos
 def test_twenty_random_faults_skip_no_sample_and_repeat_none(tmp_path):
     job = [*JOB, *with_tokens(tmp_path), "train.global_batch_size=12", "train.micro_batch_size=4"]
     tolerant = [*job, "train.batch_tolerance=0.2", "store.kind=etcd"]

@@ -34,14 +34,13 @@ def calm(tmp_path_factory):
     return run
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     "parallel",
     [
         {"replicas": 4, "expert": 4, "context": 2},
-        pytest.param({"replicas": 4, "expert": 2, "context": 2}, marks=pytest.mark.chaos),
-        pytest.param(
-            {"tensor": 2, "replicas": 4, "expert": 4, "context": 2}, marks=pytest.mark.chaos
-        ),
+        {"replicas": 4, "expert": 2, "context": 2},
+        {"tensor": 2, "replicas": 4, "expert": 4, "context": 2},
     ],
     ids=["one_team", "two_teams", "two_teams_at_tp2"],
 )
@@ -59,6 +58,7 @@ def test_a_kill_in_each_phase_of_a_ep_group_changes_nothing(tmp_path, calm, para
     assert later[-1]["moved_elements"] > 0
 
 
+@pytest.mark.chaos
 def test_a_healthy_ep_group_keeps_its_gradients_and_its_groups(tmp_path, calm):
     # Both must hear of the failure before gradient sync, and with NCCL neither waits for the other.
     slow = [fault(3, "forward", replica, kind="slow", args={"seconds": 2.0}) for replica in (0, 1)]
@@ -71,9 +71,8 @@ def test_a_healthy_ep_group_keeps_its_gradients_and_its_groups(tmp_path, calm):
         assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-9)
 
 
-@pytest.mark.parametrize(
-    ("lost", "dtype"), [(1, "bfloat16"), pytest.param(2, "float64", marks=pytest.mark.chaos)]
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize(("lost", "dtype"), [(1, "bfloat16"), (2, "float64")])
 def test_the_mirror_of_a_ep_group_has_the_bits_of_an_owner_that_dies_after_the_vote(
     tmp_path, lost, dtype
 ):

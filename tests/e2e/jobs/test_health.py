@@ -55,6 +55,7 @@ def test_health_a_program_error_on_all_devices_blames_none(tmp_path: Path) -> No
     assert run.summary["generations"] == 1
 
 
+@pytest.mark.chaos
 def test_health_a_switch_takes_its_node_once(tmp_path: Path) -> None:
     fault = {"at_step": 5, "target": {"node": 1}, "kind": "xid", "args": {"code": 20034}}
     run = run_job(tmp_path / "job", [fault], SMALL)
@@ -64,6 +65,7 @@ def test_health_a_switch_takes_its_node_once(tmp_path: Path) -> None:
     assert run.steps[-1]["degrees"] == [[4]]
 
 
+@pytest.mark.chaos
 def test_health_a_degraded_device_hands_over_to_a_spare(tmp_path: Path) -> None:
     rules = tmp_path / "rules.yaml"
     row = "{name: too hot, severity: degraded, scope: device, kind: thermal, below: 1}"
@@ -79,6 +81,7 @@ def test_health_a_degraded_device_hands_over_to_a_spare(tmp_path: Path) -> None:
     assert last["slots"]["replica 0 slot 1"] not in (None, "node0/1#1")
 
 
+@pytest.mark.chaos
 def test_health_a_device_that_multiplies_wrongly_is_not_admitted(tmp_path: Path) -> None:
     wrong = at(1, 0, "bitflip", 0, args={"state": "product"})
     spare = ("cluster.devices_per_node=5", "cluster.spare_devices=2", "health.burn_in=quick")

@@ -16,6 +16,8 @@ from tests.e2e.jobs.launcher import EVERSTEP, launch
 from tests.e2e.jobs.paced import PACED
 from tests.e2e.torchrun.jobs import Job, until
 
+pytestmark = pytest.mark.chaos
+
 
 def test_faults_are_injected_into_a_job_that_runs(tmp_path):
     job = Job(tmp_path).write(health={"quarantine_max_seconds": 0.01})
@@ -50,7 +52,6 @@ def test_faults_are_injected_into_a_job_that_runs(tmp_path):
     job.check_like_calm()
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("seed", [7, 8, 9, 10])
 def test_a_campaign_injects_every_kind_twice(tmp_path, seed):
     try:

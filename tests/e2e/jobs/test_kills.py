@@ -65,6 +65,7 @@ def test_reports_that_die_with_their_worker_cost_no_step(
     assert len(run.summary["failures"]) == len(places)
 
 
+@pytest.mark.chaos
 def test_a_healthy_replica_keeps_the_gradients_of_the_step_in_flight(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:

@@ -51,6 +51,7 @@ def test_ctrl_c_ends_the_run_and_everything_in_it(config: Path, tmp_path: Path) 
     assert summary["outcome"] == "saved"
 
 
+@pytest.mark.chaos
 def test_ctrl_c_in_a_terminal_while_everything_still_imports(config: Path, tmp_path: Path) -> None:
     target = tmp_path / "run"
     with launch(["run", str(config), "--run-dir", str(target)]) as started:
@@ -64,6 +65,7 @@ def test_ctrl_c_in_a_terminal_while_everything_still_imports(config: Path, tmp_p
     assert json.loads((target / "summary.json").read_text())["outcome"] == "interrupted"
 
 
+@pytest.mark.chaos
 def test_a_signal_while_workers_are_being_forked(config: Path, tmp_path: Path) -> None:
     target = tmp_path / "run"
     with launch(["run", str(config), "--run-dir", str(target)]) as started:
@@ -82,6 +84,7 @@ EXPLODE = (
 )
 
 
+@pytest.mark.chaos
 def test_a_few_figures_that_are_not_finite_end_nothing_and_are_said(tmp_path: Path) -> None:
     run = run_job(tmp_path / "job", overrides=[*EXPLODE, "train.steps=4"])
     assert run.exit_code == 0, run.output
@@ -92,6 +95,7 @@ def test_a_few_figures_that_are_not_finite_end_nothing_and_are_said(tmp_path: Pa
     assert f"WARNING: {skipped} updates were skipped" in run.output.splitlines()[-1]
 
 
+@pytest.mark.chaos
 def test_a_job_that_diverged_halts_with_the_reason(tmp_path: Path) -> None:
     few = [*ONE_PIECE, "train.steps=100000", "train.max_skipped_updates=3"]
     run = run_job(tmp_path / "job", overrides=[*EXPLODE, *few])
@@ -115,6 +119,7 @@ def test_workers_die_with_a_killed_launcher(config: Path, tmp_path: Path) -> Non
     assert not list(shared_memory.iterdir())
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("override", "words"),
     [
@@ -151,6 +156,7 @@ def test_a_finished_run_is_never_written_over(
     assert {path: path.read_bytes() for path in finished.glob("*.json*")} == before
 
 
+@pytest.mark.chaos
 def test_the_loss_of_every_holder_halts_with_a_reason(tmp_path: Path) -> None:
     both = [
         {"at_step": 4, "phase": "forward", "target": {"node": node}, "kind": "sigkill"}
@@ -170,6 +176,7 @@ def test_the_loss_of_every_holder_halts_with_a_reason(tmp_path: Path) -> None:
     assert run.left_over == (), run.left_over
 
 
+@pytest.mark.chaos
 def test_a_halt_names_what_failed_first_and_its_log(tmp_path: Path) -> None:
     job = ["cluster.nodes=1", "cluster.devices_per_node=2", "parallel.tensor=1"]
     bug = {"at_step": 2, "phase": "forward", "target": {"node": 0}, "kind": "raise"}

@@ -14,6 +14,8 @@ from tests.e2e.jobs.checks import check_comparison
 from tests.e2e.jobs.launcher import SMALL_JOB, Run, launch, run_job
 from tests.e2e.jobs.test_whole_job import check_whole, go_on, kill_all
 
+pytestmark = pytest.mark.chaos
+
 STEPS = 16
 TWO_NODES = (
     "cluster.nodes=2",
@@ -73,7 +75,6 @@ def test_without_the_common_location_it_goes_on_from_the_disks_of_the_nodes(
     check_it_goes_on(arguments, tmp_path / "run", calm, "local")
 
 
-@pytest.mark.chaos
 def test_if_a_node_lost_its_disk_it_goes_on_from_the_common_location(
     tmp_path: Path, calm: Run
 ) -> None:
@@ -82,7 +83,6 @@ def test_if_a_node_lost_its_disk_it_goes_on_from_the_common_location(
     check_it_goes_on(arguments, tmp_path / "run", calm, "shared")
 
 
-@pytest.mark.chaos
 def test_a_share_that_a_disk_has_damaged_is_read_from_the_common_location(
     tmp_path: Path, calm: Run
 ) -> None:

@@ -26,6 +26,8 @@ from tests.e2e.jobs.launcher import (
     wait_until_gone,
 )
 
+pytestmark = pytest.mark.chaos
+
 CUT_AT, HEALED_AT = 10, 25
 THREE_NODES = [
     "cluster.nodes=3",
@@ -88,7 +90,6 @@ def swallow(run: Launch, *, on: bool) -> None:
         subprocess.run([*inside, "ip", "link", "set", f"node{node}", *isolated], check=True)
 
 
-@pytest.mark.chaos
 def test_workers_whose_words_get_lost_wait_for_each_other_only_until_all_nodes_say_so(
     tmp_path: Path,
 ) -> None:
@@ -120,7 +121,6 @@ def test_workers_whose_words_get_lost_wait_for_each_other_only_until_all_nodes_s
     assert [plan["lost_steps"] for plan in plans] == [0] * len(plans)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_nothing_is_left_of_a_network_however_its_run_ends(
     number: signal.Signals, tmp_path: Path

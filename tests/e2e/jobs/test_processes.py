@@ -92,6 +92,7 @@ def test_an_etcd_that_is_gone_for_good_is_named(tmp_path: Path) -> None:
     assert "address already in use" in output and "Traceback" not in output
 
 
+@pytest.mark.chaos
 def test_a_killed_agent_is_the_loss_of_its_node(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:

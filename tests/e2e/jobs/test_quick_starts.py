@@ -38,8 +38,6 @@ NOT_RUN = {
     r"everstep rollback": "needs a run on Megatron's loop: tests/gpu/megatron_loop",
     r"everstep health": "depends on the devices of the host",
 }
-SLOW = r"everstep (run .*--faults|model check|script|sample|checkpoint export|data|plan configs/)"
-"""These take ten seconds or more, and run with `make chaos`."""
 WHOLE = ("README.md", "faults.md", "monitoring.md", "multi-node.md", "resume.md")
 """All blocks of these pages are checked, and not only the first."""
 
@@ -60,10 +58,10 @@ def commands_of(page):
 def cases(is_run):
     for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]:
         for line in commands_of(page):
-            if is_run != any(re.match(pattern, line) for pattern in NOT_RUN):
-                marks = [pytest.mark.chaos] if is_run and re.match(SLOW, line) else []
-                if is_run or re.match(r"(venv/bin/)?everstep ", line):
-                    yield pytest.param(page, line, id=f"{page.name}: {line}", marks=marks)
+            if is_run == any(re.match(pattern, line) for pattern in NOT_RUN):
+                continue
+            if is_run or re.match(r"(venv/bin/)?everstep ", line):
+                yield pytest.param(page, line, id=f"{page.name}: {line}")
 
 
 def shell(line, folder):
@@ -110,6 +108,7 @@ def prepared(tmp_path_factory):
     return folder
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(("page", "line"), [*cases(is_run=True)])
 def test_a_command_works(page, line, prepared, tmp_path):
     shutil.copytree(prepared, tmp_path, symlinks=True, dirs_exist_ok=True)

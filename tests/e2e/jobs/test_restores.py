@@ -5,6 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.e2e.jobs.checks import check_comparison
 from tests.e2e.jobs.launcher import ONE_PIECE, Run, run_job
 
@@ -42,6 +44,7 @@ def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_in_its_living_processe
     assert run.left_over == ()
 
 
+@pytest.mark.chaos
 def test_a_damaged_checkpoint_is_refused_and_an_older_one_serves(tmp_path: Path) -> None:
     settings = (
         "cluster.nodes=1",

@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.jobs.launcher import EVERSTEP, run_job
+
+pytestmark = pytest.mark.chaos
 
 EVERY_STEPS, KEEP, LAST = 4, 3, 29
 

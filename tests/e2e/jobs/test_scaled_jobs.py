@@ -13,6 +13,8 @@ from tests.e2e.jobs.launcher import SMALL_JOB, launch
 from tests.e2e.jobs.paced import PACED
 from tests.e2e.torchrun.jobs import Job, until
 
+pytestmark = pytest.mark.chaos
+
 
 def call(*words):
     return CliRunner().invoke(app, [*map(str, words)])
@@ -63,7 +65,6 @@ def test_a_job_goes_from_2_to_4_to_3_replicas(tmp_path):
     assert json.loads((job.run_dir / "summary.json").read_text())["ledger"]["degraded"] == 0
 
 
-@pytest.mark.chaos
 def test_a_job_without_a_range_shrinks_is_repaired_and_grows_back(tmp_path):
     """With processes for agents, a pipeline, a divided optimizer, and another leader."""
     job = Job(tmp_path).write(
@@ -95,7 +96,6 @@ def test_a_job_without_a_range_shrinks_is_repaired_and_grows_back(tmp_path):
     assert len(job.entries("failure")) == 1
 
 
-@pytest.mark.chaos
 def test_on_many_hosts_the_job_takes_an_agent_that_joins_and_lets_it_go(tmp_path):
     etcd = PrivateEtcd(tmp_path / "etcd.log")
     store = {"kind": "etcd", "endpoints": [etcd.endpoint]}

@@ -40,6 +40,7 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_sequence_of_faults_changes_nothing(seed: int, tmp_path: Path, calm: Run) -> None:
     faults = random_faults(seed)

@@ -13,6 +13,8 @@ import yaml
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import SMALL_JOB, Run, launch
 
+pytestmark = pytest.mark.chaos
+
 
 def run_with_signal(directory: Path, number: signal.Signals) -> Run:
     """Run the small job and send `number` to the worker in replica 1, slot 2, at step 10."""
@@ -28,7 +30,6 @@ def run_with_signal(directory: Path, number: signal.Signals) -> Run:
 
 
 # test_fork_server.py kills from outside too, and in test_kills.py replacements join.
-@pytest.mark.chaos
 def test_a_kill_from_outside_is_replaced_on_the_same_device(
     tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:

@@ -1,9 +1,13 @@
 """Real jobs identify slow devices, hangs and crashes."""
 
+import pytest
+
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status import StatusReader
 from tests.e2e.jobs.checks import check_comparison, check_like_calm
 from tests.e2e.jobs.launcher import LONGER, SHORT_QUARANTINE, pause, run_job
+
+pytestmark = pytest.mark.chaos
 
 FOUR = (LONGER, "parallel.tensor=2", "cluster.nodes=1", "cluster.devices_per_node=4")
 TARGET = {"target": {"replica": 1, "slot": 1}}

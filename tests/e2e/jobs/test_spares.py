@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import Run, run_job
+
+pytestmark = pytest.mark.chaos
 
 NINE_DEVICES = ["cluster.nodes=1", "cluster.devices_per_node=9", "cluster.spare_devices=1"]
 

@@ -61,6 +61,7 @@ def test_a_job_passes_from_stage_to_stage_without_a_restart(calm):
     assert {step["generation"] for step in calm.steps} == {1}
 
 
+@pytest.mark.chaos
 def test_kills_at_both_borders_a_rollback_across_one_and_another_layout(job, calm, tmp_path):
     # The only checkpoint before the end is the one with which the job stops after step 6.
     faults = [kill(4, "vote", 1, 1)]

@@ -26,7 +26,8 @@ def outcome(tmp_path: Path) -> str:
     return str(json.loads((tmp_path / "run" / "summary.json").read_text())["outcome"])
 
 
-@pytest.mark.parametrize("store", ["memory", pytest.param("etcd", marks=pytest.mark.chaos)])
+@pytest.mark.chaos
+@pytest.mark.parametrize("store", ["memory", "etcd"])
 def test_a_reader_that_leaves_ends_nothing(tmp_path: Path, store: str) -> None:
     with launch(command(tmp_path, f"store.kind={store}")) as started:
         started.wait_for_line("Starting 1 worker")

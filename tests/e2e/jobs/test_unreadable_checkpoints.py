@@ -5,7 +5,11 @@ import os
 import sys
 from functools import partial
 
+import pytest
+
 from tests.e2e.jobs.launcher import run_job
+
+pytestmark = pytest.mark.chaos
 
 SETTINGS = (
     "cluster.nodes=1",

@@ -63,6 +63,7 @@ def test_files_are_whole_when_there_is_room_again(
     assert (summary["outcome"], summary["committed_steps"]) == ("saved", len(steps))
 
 
+@pytest.mark.chaos
 def test_a_run_that_ends_without_its_files_says_so(tmp_path: Path, arguments: list[str]) -> None:
     with launch(arguments) as started:
         wait_for_file(tmp_path / "run" / "journal.jsonl")

@@ -14,6 +14,8 @@ import yaml
 
 from tests.e2e.jobs.launcher import SMALL_JOB, launch, wait_for_file
 
+pytestmark = pytest.mark.chaos
+
 SET_BY_SECONDS = 600.0
 SetClock = Callable[[float], None]
 
@@ -69,7 +71,6 @@ def test_workers_may_import_while_the_clock_is_set(tmp_path: Path, set_clock: Se
     check_times(tmp_path / "run")
 
 
-@pytest.mark.chaos
 def test_a_slow_survivor_is_awaited_though_the_clock_is_set(
     tmp_path: Path, set_clock: SetClock
 ) -> None:

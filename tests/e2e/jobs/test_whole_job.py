@@ -29,6 +29,8 @@ from tests.e2e.jobs.launcher import (
     wait_until_gone,
 )
 
+pytestmark = pytest.mark.chaos
+
 STEPS, EVERY = 16, 3
 TWO_WORKERS = (
     "cluster.nodes=1",
@@ -116,9 +118,7 @@ def check_whole(run: Run) -> None:
     assert run.summary["committed_steps"] == len(run.steps)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.chaos) for seed in range(1, 10))]
-)
+@pytest.mark.parametrize("seed", [0, *(seed for seed in range(1, 10))])
 def test_killed_at_a_random_moment_it_ends_as_if_left_alone(
     tmp_path: Path, calm: Run, seed: int
 ) -> None:
@@ -132,7 +132,6 @@ def test_killed_at_a_random_moment_it_ends_as_if_left_alone(
     check_comparison(run.directory, calm.directory, tolerance=0.0)
 
 
-@pytest.mark.chaos
 def test_it_goes_on_while_workers_of_the_killed_launcher_may_still_end(
     tmp_path: Path, calm: Run
 ) -> None:
@@ -145,7 +144,6 @@ def test_it_goes_on_while_workers_of_the_killed_launcher_may_still_end(
     check_comparison(run.directory, calm.directory, tolerance=0.0)
 
 
-@pytest.mark.chaos
 def test_all_workers_killed_at_once_are_replaced_and_go_on(tmp_path: Path, calm: Run) -> None:
     with launch(command(tmp_path, *TWO_WORKERS)) as started:
         started.wait_for_lines(tmp_path / "run" / "steps.jsonl", 5)
@@ -158,7 +156,7 @@ def test_all_workers_killed_at_once_are_replaced_and_go_on(tmp_path: Path, calm:
     check_comparison(run.directory, calm.directory, tolerance=0.0)
 
 
-@pytest.mark.parametrize("store", ["memory", pytest.param("etcd", marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("store", ["memory", "etcd"])
 def test_sigterm_to_all_saves_first_and_no_step_is_lost(
     tmp_path: Path, calm: Run, store: str
 ) -> None:
@@ -192,7 +190,6 @@ def test_sigterm_to_all_saves_first_and_no_step_is_lost(
     check_comparison(run.directory, calm.directory, tolerance=0.0)
 
 
-@pytest.mark.chaos
 def test_each_layout_goes_on_from_the_one_before(tmp_path: Path) -> None:
     """TP4 x 2 loses a slot for good; what TP3 + TP4 saved goes on at TP2 x 2, then at TP1, PP2."""
     steps = f"train.steps={STEPS}"
@@ -226,7 +223,6 @@ def test_each_layout_goes_on_from_the_one_before(tmp_path: Path) -> None:
         assert it.process.wait() == 0, it.output.read()
 
 
-@pytest.mark.chaos
 def test_with_etcd_the_same_command_goes_on(tmp_path: Path, calm: Run) -> None:
     arguments = command(tmp_path, *TWO_WORKERS, "store.kind=etcd", "store.controllers=1")
     with launch(arguments) as started:

@@ -1,4 +1,4 @@
-"""Scripts of Megatron-LM as jobs. They need its package, which `make test-scripts` has."""
+"""Scripts of Megatron-LM as jobs. They need its package, which .venv-conda has."""
 
 import json
 import re
@@ -27,6 +27,7 @@ STEPS = "--train-iters 6 --global-batch-size 8"
 EXACT = "--set train.dtype=float64"
 
 
+@pytest.mark.chaos
 def test_two_kills_change_nothing_and_it_is_a_plain_loop(tmp_path):
     own = f"""{BASE} --num-layers 2 --train-samples 96 --step-batch-size-schedule 0:2,48:4,192:8
     --lr-warmup-samples 16 --lr-decay-style cosine --min-lr 0.001 --decoupled-lr 0.03 --focus 1.5
@@ -56,6 +57,7 @@ def test_two_kills_change_nothing_and_it_is_a_plain_loop(tmp_path):
     assert plain[0] - plain[-1] > 0.5
 
 
+@pytest.mark.chaos
 def test_a_run_goes_on_at_another_layout_and_not_with_other_steps(tmp_path):
     line = (SCRIPT, BASE, STEPS, f"--save {tmp_path}/s --load {tmp_path}/s --save-interval 3")
     line += ("--hidden-dropout 0.1 --attention-dropout 0.1",)
@@ -72,6 +74,7 @@ def test_a_run_goes_on_at_another_layout_and_not_with_other_steps(tmp_path):
     assert [step["loss"] for step in again.steps] == pytest.approx(wanted, abs=1e-9, rel=0)
 
 
+@pytest.mark.chaos
 def test_megatrons_degrees_of_experts_and_context_make_a_ep_group(tmp_path):
     experts = "--num-experts 4 --disable-bias-linear --moe-aux-loss-coeff 0.1"
     line = (EXACT, "--set model.check=false", SCRIPT, BASE, experts)
@@ -86,6 +89,7 @@ def test_megatrons_degrees_of_experts_and_context_make_a_ep_group(tmp_path):
         assert [step[figure] for step in ep_group.steps] == pytest.approx(wanted, abs=1e-9, rel=0)
 
 
+@pytest.mark.chaos
 def test_a_run_begins_from_a_checkpoint_of_megatrons_format(tmp_path):
     line = (EXACT, "--set model.check=false", SCRIPT, BASE, "--train-iters 1 --global-batch-size 2")
     first = run_script(tmp_path / "first", *line)
@@ -164,6 +168,7 @@ REFUSED = {
 }
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("name", TAKEN)
 def test_a_launch_line_becomes_a_job(tmp_path, name):
     line, settings, note = TAKEN[name]
@@ -175,6 +180,7 @@ def test_a_launch_line_becomes_a_job(tmp_path, name):
     assert not run.directory.exists()
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("line", REFUSED)
 def test_each_argument_that_cannot_be_kept_is_named(tmp_path, line):
     run = run_script(tmp_path, "--dry-run --loop everstep", SCRIPT, BASE, STEPS, line)
@@ -195,6 +201,7 @@ def provider(pre_process=True, post_process=True):
 """
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("kind", "then", "words"),
     [

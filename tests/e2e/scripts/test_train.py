@@ -44,6 +44,7 @@ def test_a_loss_of_logits_sees_the_whole_sequence_of_a_ep_group_with_unlike_degr
     run_like_one_process(tmp_path, script, both, shared, kill(3, "keys", 1, 1))
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("right", "wrong", "words"),
     [
@@ -70,6 +71,7 @@ def test_a_mistake_is_refused_before_anything_is_trained(tmp_path, right, wrong,
     assert "everstep/trainer" not in run.output and not run.directory.exists()
 
 
+@pytest.mark.chaos
 def test_a_checkout_of_another_version_is_refused(tmp_path):
     (tmp_path / "megatron/core").mkdir(parents=True)
     (tmp_path / "megatron/core/package_info.py").write_text("MAJOR = 0\nMINOR = 9\nPATCH = 0\n")

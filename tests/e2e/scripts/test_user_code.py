@@ -12,7 +12,6 @@ from tests.e2e.scripts.impatient import retry_once, warn_at_once
 
 SCRIPT = Path(__file__).with_name("demanding.py")
 ONE = "--set parallel.replicas=1"
-chaos = pytest.mark.chaos
 
 
 def run_with(folder, quirks, options="", **more):
@@ -42,6 +41,7 @@ def oracle(tmp_path_factory):
     return run_with(tmp_path_factory.mktemp("oracle"), "torch-loss", ONE)
 
 
+@pytest.mark.chaos
 def test_masks_crops_hiccups_and_slowness_change_no_loss(tmp_path, oracle):
     run = run_with(
         tmp_path,
@@ -93,8 +93,6 @@ BUGS = [
     ("loss-raises", STAGES, [4], "given the microbatch of samples 20, 21, raised"),
     ("callback-raises", "", [4], "the callback of step 4 failed again on another worker"),
     ("own-generator", STAGES, [4], "node0/0, node0/1 must train on the same samples"),
-]
-RARER_BUGS = [
     ("loss-raises-early", "--set parallel.pipeline=2", [4], "KeyError: 'position_ids'"),
     ("loss-raises-early torch-loss", "--set parallel.tensor=2", [4], "data.leave_out=[5]"),
     ("loss-raises", "--set parallel.context=2", [4], "ZeroDivisionError"),
@@ -107,15 +105,17 @@ RARER_BUGS = [
 ]
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("quirk", "options", "checkpoint", "words"),
-    [*BUGS, *(pytest.param(*each, marks=chaos) for each in RARER_BUGS)],
-    ids=[each[0] for each in (*BUGS, *RARER_BUGS)],
+    BUGS,
+    ids=[each[0] for each in BUGS],
 )
 def test_a_bug_halts_the_job_with_a_checkpoint(tmp_path, quirk, options, checkpoint, words):
     check_halted(run_with(tmp_path, quirk, options), checkpoint, words)
 
 
+@pytest.mark.chaos
 def test_a_worker_that_alone_cannot_read_is_replaced(tmp_path, oracle):
     run = run_with(tmp_path, "stale-file", patches=[retry_once])
     check_survived(run, oracle, tolerance=1e-9, failures=1)
@@ -124,6 +124,7 @@ def test_a_worker_that_alone_cannot_read_is_replaced(tmp_path, oracle):
     assert "Stale file handle" in failure["evidence"]
 
 
+@pytest.mark.chaos
 def test_nothing_is_read_beside_a_loss_that_seeds_the_global_generators(tmp_path):
     run = run_with(tmp_path, "seeded-loss signal-handler", f"{ONE} --set train.steps=3")
     assert run.exit_code == 0 and "so no data is read ahead" in run.output, run.output
@@ -132,9 +133,8 @@ def test_nothing_is_read_beside_a_loss_that_seeds_the_global_generators(tmp_path
     assert re.findall(r"read (\d+)", after_step_0)[:4] == ["4", "5", "6", "7"]
 
 
-@pytest.mark.parametrize(
-    ("quirk", "saved"), [("sample-aborts", [4]), pytest.param("all-abort", [], marks=chaos)]
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize(("quirk", "saved"), [("sample-aborts", [4]), ("all-abort", [])])
 def test_an_abort_that_repeats_halts_the_job_and_saves_what_survives(tmp_path, quirk, saved):
     run = run_with(tmp_path, quirk, "--set parallel.replicas=4" if saved else "")
     assert (run.exit_code, run.summary["outcome"]) == (3, "halted"), run.output

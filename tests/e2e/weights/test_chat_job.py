@@ -14,6 +14,8 @@ from everstep.trainer.weights import commands
 from everstep.trainer.weights.own_loop.initial import check_tokenizer
 from tests import chat
 
+pytestmark = pytest.mark.chaos
+
 transformers = pytest.importorskip("transformers")
 JOB = """
 model: {hf: base}

@@ -12,6 +12,8 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.weights import commands
 from tests import chat
 
+pytestmark = pytest.mark.chaos
+
 transformers = pytest.importorskip("transformers")
 SCRIPT = """
 import torch

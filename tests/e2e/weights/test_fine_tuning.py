@@ -11,6 +11,8 @@ from tests.e2e.jobs.forked import run_everstep
 from tests.e2e.scripts.command import kill, run_script
 from tests.e2e.weights.small_models import SIZES
 
+pytestmark = pytest.mark.chaos
+
 transformers = pytest.importorskip("transformers")
 
 STEPS, BATCH, RATE = 6, 4, 0.01

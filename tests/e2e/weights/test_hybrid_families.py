@@ -19,6 +19,8 @@ from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import ONE_PIECE, run_job
 from tests.e2e.weights.small_models import small_config
 
+pytestmark = pytest.mark.chaos
+
 transformers = pytest.importorskip("transformers")
 
 LENGTH = 300
@@ -82,7 +84,6 @@ def test_qwen3_5_is_read_from_a_multimodal_checkpoint_with_stacked_experts(tmp_p
     assert difference(theirs, tmp_path) < 1e-5
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("family", UNEVEN)
 def test_a_reduced_replica_computes_the_same(family, tmp_path):
     configured(family, **FIVE_GROUPS | UNEVEN[family]).save_pretrained(tmp_path)
@@ -92,7 +93,6 @@ def test_a_reduced_replica_computes_the_same(family, tmp_path):
     assert found.checked.degree == 3 and found.checked.loss < 1e-7 and found.checked.gradient < 5e-5
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("family", UNEVEN)
 def test_an_imported_model_trains_on_after_a_worker_is_lost(family, tmp_path):
     # With one KV group the ranks own query heads, and the gates of these.

@@ -89,6 +89,7 @@ def build(tmp_path, special, out="chat"):
     build_set([lines], tmp_path / out, Rules(name, "text", False, False), 1)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("tied", [False, True])
 @pytest.mark.parametrize("allowed", ["[]", '["*embed_tokens*", "lm_head*"]'])
 def test_added_tokens_keep_the_trained_rows(tmp_path, tied, allowed):
@@ -99,6 +100,7 @@ def test_added_tokens_keep_the_trained_rows(tmp_path, tied, allowed):
     assert "the 258 trained rows" in notes and "4 new ones" in notes and "the seed" not in notes
 
 
+@pytest.mark.chaos
 def test_a_megatron_script_gets_zeros_for_more_padding_as_in_megatron(tmp_path):
     theirs = saved(tmp_path).get_input_embeddings().weight
     config = load(tmp_path / "job.yaml", ["model.vocab_size=384", "train.schedule_by_samples=true"])
@@ -109,6 +111,7 @@ def test_a_megatron_script_gets_zeros_for_more_padding_as_in_megatron(tmp_path):
     assert torch.equal(rows.flatten(0, -2), torch.cat([theirs, torch.zeros(126, 12)]))
 
 
+@pytest.mark.chaos
 def test_what_is_drawn_from_the_seed_is_named(tmp_path):
     saved(tmp_path, num_hidden_layers=2)
     allowed = 'checkpoint.initial_may_differ=[tokenizer, "*embed_tokens*", "*.mlp.*"]'
@@ -120,6 +123,7 @@ def test_what_is_drawn_from_the_seed_is_named(tmp_path):
     assert "decoder.layers.N.mlp.linear_fc2.weight" in notes and "for N in 0, 1" in notes
 
 
+@pytest.mark.chaos
 def test_a_smaller_vocabulary_is_refused_unless_allowed(tmp_path):
     theirs = saved(tmp_path).get_input_embeddings().weight
     with pytest.raises(ModelRefused, match=r"has 258 token ids, .* only 256. Set it to 258"):
@@ -130,6 +134,7 @@ def test_a_smaller_vocabulary_is_refused_unless_allowed(tmp_path):
     assert "the first 256 rows" in notes
 
 
+@pytest.mark.chaos
 def test_later_layers_and_their_files_are_not_needed(tmp_path):
     theirs = saved(tmp_path, "1KB", num_hidden_layers=4)
     files = json.loads((tmp_path / "base/model.safetensors.index.json").read_text())["weight_map"]
@@ -142,6 +147,7 @@ def test_later_layers_and_their_files_are_not_needed(tmp_path):
         opened(tmp_path)
 
 
+@pytest.mark.chaos
 def test_multi_token_prediction_is_not_read_and_refuses_nothing(tmp_path):
     saved(tmp_path)
     config = load(tmp_path / "job.yaml").model.hf_config
@@ -155,6 +161,7 @@ def test_multi_token_prediction_is_not_read_and_refuses_nothing(tmp_path):
     assert "multi-token prediction (mtp.*) are initialized from the seed" in notes
 
 
+@pytest.mark.chaos
 def test_a_tokenizer_may_add_tokens_to_that_of_the_weights(tmp_path):
     saved(tmp_path)
     config = load(tmp_path / "job.yaml")
@@ -167,6 +174,7 @@ def test_a_tokenizer_may_add_tokens_to_that_of_the_weights(tmp_path):
     check_tokenizer(config)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("file", ["", "/config.json", "/model.safetensors", "/tokenizer.json"])
 def test_any_file_of_a_model_names_it(tmp_path, file):
     theirs = saved(tmp_path).get_input_embeddings().weight
@@ -175,6 +183,7 @@ def test_any_file_of_a_model_names_it(tmp_path, file):
         assert torch.equal(rows_of(tmp_path, *named)[0], theirs)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("fused", [False, True])
 @torch.compiler.set_stance("force_eager")
 def test_padding_changes_no_loss_and_no_gradient_with_multi_token_prediction(tmp_path, fused):

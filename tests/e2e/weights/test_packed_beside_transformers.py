@@ -20,6 +20,8 @@ from everstep.trainer.weights.sources import HuggingFace
 from tests.e2e.weights.small_models import FAMILIES, SIZES
 from tests.e2e.weights.test_hf_families import AllInFloat64, transformers
 
+pytestmark = pytest.mark.chaos
+
 LENGTHS = [(5, 1, 7), (13,), (12, 1), (4, 9), (6, 7)]
 PLAIN, UNLEARNED, CPU = 1, 4, torch.device("cpu")
 

@@ -15,6 +15,8 @@ from everstep.trainer.weights.own_loop.initial import open_initial
 from tests.e2e.jobs.forked import run_everstep
 from tests.released.checks import everstep, steps_of
 
+pytestmark = pytest.mark.chaos
+
 JOB = """
 model: {num_layers: 1, hidden_size: 16, num_attention_heads: 2}
 cluster: {nodes: 1, devices_per_node: 1}

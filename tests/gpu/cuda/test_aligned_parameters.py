@@ -1,5 +1,7 @@
 """Uneven shards of biases must not misalign the weights that follow them in a flat buffer."""
 
+import pytest
+
 from everstep.ntp.uneven.model import local_shards
 from everstep.trainer.own_loop.step import worker_life
 from tests.e2e.jobs.checks import check_like_calm
@@ -7,6 +9,8 @@ from tests.e2e.jobs.launcher import shape
 from tests.emulator.forking import call
 from tests.gpu.cuda.jobs import check_lost_and_returned, kill, run_on_gpus, run_on_one_cpu
 from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
+
+pytestmark = pytest.mark.chaos
 
 # A KV group has 3 * 4 biases. The two groups of a rank at TP4 fill 48 bytes, but the three of rank
 # 0 at TP3 fill 72.

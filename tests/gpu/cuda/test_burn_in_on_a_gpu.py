@@ -1,5 +1,6 @@
 """Every worker on a GPU runs the burn-in before it joins. Jobs on the emulator leave it out."""
 
+import pytest
 import torch
 
 from everstep.trainer.burn_in import matmuls
@@ -7,6 +8,8 @@ from everstep.trainer.burn_in.admission import _wrong_matmul
 from everstep.trainer.burn_in.checks import Thoroughness, check_device
 from everstep.trainer.burn_in.findings import Outcome
 from tests.emulator.forking import call
+
+pytestmark = pytest.mark.chaos
 
 
 def burn_in(multiply):

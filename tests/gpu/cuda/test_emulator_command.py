@@ -18,6 +18,7 @@ def emulate(*arguments):
     return subprocess.run([*EMULATOR, *arguments], cwd=ROOT, capture_output=True, text=True)
 
 
+@pytest.mark.chaos
 def test_collectives_under_plain_torchrun_give_what_gloo_gives():
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone")
     script = Path(__file__).with_name("collectives_beside_gloo.py")
@@ -33,6 +34,7 @@ def test_a_report_fails_a_command_that_succeeded():
     assert "CONTEXT: this process also uses GPU 1" in ended.stderr
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
@@ -46,6 +48,7 @@ def test_the_exit_code_says_what_went_wrong(arguments, code, message):
     assert ended.returncode == code and message in ended.stderr
 
 
+@pytest.mark.chaos
 def test_sigterm_reaches_the_command():
     command = [*EMULATOR, "--gpus", "1", "--", "sh", "-c", "echo $$; exec cat"]
     with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as ours:

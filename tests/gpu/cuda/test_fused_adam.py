@@ -5,6 +5,8 @@ import torch
 
 from tests.emulator.forking import call
 
+pytestmark = pytest.mark.chaos
+
 ELEMENTS = 6400
 
 

@@ -2,10 +2,13 @@
 
 import gc
 
+import pytest
 from story import members_of, story, story_rank
 from test_training_equivalence import configuration
 
 from everstep.trainer.own_loop.step.loop import StepLoop
+
+pytestmark = pytest.mark.chaos
 
 
 def steps_and_collections(rank, config, chapters):

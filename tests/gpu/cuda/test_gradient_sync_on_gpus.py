@@ -22,28 +22,25 @@ from test_gradient_sync import (
 
 from tests.gpu.cuda.test_nccl_rules import wait_until_busy
 
-IN_CI = "mirrors_and_an_odd_whole_guest", "2+2+1"
-RARELY = pytest.mark.chaos
+pytestmark = pytest.mark.chaos
 
 
-@pytest.mark.parametrize("name", [e if e in IN_CI else pytest.param(e, marks=RARELY) for e in JOBS])
+@pytest.mark.parametrize("name", JOBS)
 def test_sums_and_parameters_are_exact_on_every_rank(cluster, name):
-    check_sync(cluster, JOBS[name], drills=DRILLS[1:3] if name in IN_CI else DRILLS)
+    check_sync(cluster, JOBS[name], drills=DRILLS)
 
 
-@RARELY
-@pytest.mark.parametrize("name", IN_CI)
+@pytest.mark.parametrize("name", ["mirrors_and_an_odd_whole_guest", "2+2+1"])
 def test_all_copies_get_the_same_bits(cluster, name):
     check_same_bits(cluster, JOBS[name])
 
 
-@pytest.mark.parametrize("holders", [((0,), (1,)), pytest.param((), marks=RARELY)])
+@pytest.mark.parametrize("holders", [((0,), (1,)), ()])
 def test_a_replica_that_is_held_keeps_its_gradients(cluster, holders):
     job = job_of(2, (0,), (0,), (1,), holders=holders)
     check_step(job, cluster.run(holding_rank, 3, job, True), Drill(0, SOME))
 
 
-@RARELY
 @pytest.mark.parametrize("holders", [((1, 2), (0, 3)), ((0, 2), (3, 4))], ids=["owner", "guest"])
 def test_a_peer_is_lost_within_a_bucket(cluster, holders):
     check_loss_beside_shards(cluster, holders, REPORTS - 15)

@@ -7,6 +7,8 @@ from test_training_equivalence import configuration
 from everstep.trainer.own_loop.step.loop import StepLoop
 from tests.emulator.trace import SYNCHRONIZE, traced
 
+pytestmark = pytest.mark.chaos
+
 STEPS = 2
 MOST = 2
 """The host reads the commit vote, and then its receipt."""

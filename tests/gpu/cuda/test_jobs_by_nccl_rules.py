@@ -8,6 +8,8 @@ from tests.e2e.jobs.test_kills import PHASES
 from tests.emulator.environment import emulated_gpus
 from tests.gpu.cuda.jobs import ON_GPUS, kill, run_on_one_cpu
 
+pytestmark = pytest.mark.chaos
+
 JOB = (*ON_GPUS, *shape(tensor=4, replicas=2), "train.seq_length=16")
 
 
@@ -24,7 +26,6 @@ def test_a_kill_in_each_phase_changes_nothing(tmp_path):
     assert tuple(failure["phase"] for failure in run.summary["failures"]) == PHASES
 
 
-@pytest.mark.chaos
 def test_a_worker_that_hangs_is_the_only_one_to_be_killed(tmp_path):
     hang = pause(12, 1000.0) | {"phase": "forward"}
     settings = (*JOB, "train.steps=15", "health.progress_floor_seconds=3")

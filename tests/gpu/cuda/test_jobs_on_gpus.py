@@ -1,6 +1,6 @@
 """On emulated GPUs, a job loses a worker, gets it back, and has the losses of one CPU.
 
-CI kills each kind of job in one phase. `make chaos` kills it in every phase.
+CI kills one job. `make chaos` kills each kind of job in every phase.
 """
 
 import pytest
@@ -19,7 +19,7 @@ from tests.gpu.cuda.jobs import (
 
 # A kill in the optimizer interrupts the next parameter gather for some ranks of a healthy replica.
 # The others are in the forward pass by then, where NCCL would let them wait for ever.
-IN_CI = dict.fromkeys(JOBS, "backward") | {"shard_optimizer": "optimizer"}
+IN_CI = {"shard_optimizer": "optimizer"}
 PEAK_FLOPS = 10**9
 
 
@@ -36,6 +36,7 @@ def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
         assert step["peak_memory_bytes"] > 0
 
 
+@pytest.mark.chaos
 def test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint(tmp_path):
     settings = (*shape(tensor=2, replicas=2), "checkpoint.every_steps=1")
     first = run_on_gpus(tmp_path / "gpus", (*settings, "train.steps=2", "train.decay_steps=8"), [])

@@ -1,10 +1,13 @@
 """NCCL allocates the buffers of a connection at its first use, outside of torch's cache."""
 
+import pytest
 import torch
 
 from everstep.trainer.own_loop.step.training import Training
 from tests.e2e.jobs.launcher import shape
 from tests.gpu.cuda.jobs import KILLED_IN, check_lost_and_returned, kill, run_on_gpus
+
+pytestmark = pytest.mark.chaos
 
 SMALL = "model.num_layers=1"
 

@@ -10,6 +10,8 @@ from tests.e2e.jobs.launcher import run_job, shape
 from tests.e2e.jobs.test_anomalies import BAD_DATA, check_anomalies, wrong
 from tests.emulator.environment import emulated_gpus
 
+pytestmark = pytest.mark.chaos
+
 
 def round_at_random():
     """A patch: attention rounds differently each time, unless kernels are to be deterministic."""

@@ -6,6 +6,8 @@ import torch
 from tests.emulator.forking import call
 from tests.unit.trainer.own_loop.step.test_optim import check_like_adamw, check_places_and_cuts
 
+pytestmark = pytest.mark.chaos
+
 
 @pytest.mark.parametrize("check", [check_like_adamw, check_places_and_cuts])
 def test_the_update_on_a_gpu(check):

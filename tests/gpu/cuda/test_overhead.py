@@ -6,8 +6,10 @@ import torch
 from benchmarks.overhead.counts import count
 from tests.emulator.forking import call
 
+pytestmark = pytest.mark.chaos
 
-@pytest.mark.parametrize("layout", ["DP4", pytest.param("EP4", marks=pytest.mark.chaos)])
+
+@pytest.mark.parametrize("layout", ["DP4", "EP4"])
 def test_a_step_meets_its_targets(layout, tmp_path):
     rows = list(count(layout, tmp_path))
     assert not [row for row in rows if row.is_missed]

@@ -9,6 +9,8 @@ from everstep.ntp.uneven.model.pipeline import ForwardBackward
 from tests.e2e.jobs.launcher import shape
 from tests.gpu.cuda.jobs import check_survives, kill
 
+pytestmark = pytest.mark.chaos
+
 
 def overlapped_passes(rank, config, chapters):
     """How many forward passes begin while an exchange has not been waited for."""
@@ -39,7 +41,6 @@ def test_messages_overlap_unless_that_is_turned_off(cluster, megatron):
     assert [bool(each) for each in counts] == [not megatron] * 2
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("batch", [2, 6, 11])
 def test_three_stages_have_the_losses_of_one(cluster, batch):
     whole = configuration(1, 1, batch=batch, num_layers=6)
@@ -47,7 +48,6 @@ def test_three_stages_have_the_losses_of_one(cluster, batch):
     check_like(*(run_story(cluster, each, story(each, {})) for each in (config, whole)))
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("phase", ["forward", "backward"])
 def test_a_job_survives_a_kill_while_messages_travel(tmp_path, phase):
     layout = shape(tensor=2, pipeline=2, virtual_pipeline=2, replicas=2)

@@ -3,8 +3,12 @@
 import shutil
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.jobs.forked import run_everstep
 from tests.emulator.environment import emulated_gpus
+
+pytestmark = pytest.mark.chaos
 
 RUN = Path(__file__).parents[2] / "released" / "3005860" / "runs" / "heads"
 

@@ -17,6 +17,8 @@ from tests.emulator.trace import SYNCHRONIZE, traced
 from tests.gpu.cuda.jobs import ON_GPUS
 from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 
+pytestmark = pytest.mark.chaos
+
 LENGTH, PROMPT = 16, 5
 WITH_MTP = SMALL_JOB["model"] | {"megatron": {"mtp_num_layers": 1}}
 
@@ -77,8 +79,8 @@ def test_labels_are_ignored_and_ids_are_checked_without_another_host_sync():
     ("quirk", "layout", "words"),
     [
         ("loss-raises", "tensor", "ZeroDivisionError"),
-        pytest.param("bad-label", "pipeline", "has label -1", marks=pytest.mark.chaos),
-        pytest.param("callback-raises", "tensor", "the tracker", marks=pytest.mark.chaos),
+        ("bad-label", "pipeline", "has label -1"),
+        ("callback-raises", "tensor", "the tracker"),
     ],
 )
 def test_a_bug_halts_a_job_on_gpus(tmp_path, quirk, layout, words):

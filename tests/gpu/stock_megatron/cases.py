@@ -178,7 +178,6 @@ CASES = {
         on_gpus=True,
     ),
 }
-IN_CI = ("aux_loss", "float16", "ramp")
 
 NOT_COMPARED = {
     "They only choose kernels, memory or messages, so at most rounding differs.": """

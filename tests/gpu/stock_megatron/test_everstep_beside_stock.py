@@ -34,6 +34,7 @@ def test_everstep_has_the_losses_of_stock_megatron_in_float32(stock, tmp_path):
     assert {step["flops"] for step in ours.steps} == {first.ranks[0].flops}
 
 
+@pytest.mark.chaos
 def test_a_model_with_experts_has_megatrons_flops(stock):
     flags = """--train-iters 1 --lr-warmup-iters 0 --eval-iters 0 --swiglu --disable-bias-linear
     --group-query-attention --num-query-groups 2 --ffn-hidden-size 48 --num-experts 4

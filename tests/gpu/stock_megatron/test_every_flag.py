@@ -22,7 +22,6 @@ from tests.gpu.stock_megatron.cases import (
     CASES,
     EXPERTS,
     FILES,
-    IN_CI,
     MASKED,
     NOT_COMPARED,
     USUAL,
@@ -92,9 +91,8 @@ def check_same(ours, theirs, rounding):
     assert [each.get("loss_scale") or 1 for each in ours.steps] == [s.loss_scale for s in steps]
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(each, marks=() if each in IN_CI else pytest.mark.chaos) for each in CASES]
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize("name", CASES)
 def test_a_launch_line_trains_as_in_megatron(name, folder, tmp_path):
     line, theirs = in_megatron(case := CASES[name], folder, tmp_path)
     check_same(in_everstep(case, line, tmp_path), theirs, case.rounding)
@@ -171,6 +169,7 @@ def test_the_count_of_overflows_survives_failures_and_checkpoints(folder, tmp_pa
         assert [each[figure] for each in hit] == pytest.approx(wanted, rel=1e-3)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("flags", "words"),
     [

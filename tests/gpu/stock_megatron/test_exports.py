@@ -18,6 +18,8 @@ from everstep.trainer.weights.torch_dist import FLAGS, Megatron, write_torch_dis
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
 from tests.gpu.stock_megatron.oracle import run_stock
 
+pytestmark = pytest.mark.chaos
+
 IDS, LENGTH = 260, 16
 RUN = f"""--mock-data --tokenizer-type NullTokenizer --vocab-size {IDS - 1} --seq-length {LENGTH}
 --micro-batch-size 2 --global-batch-size 4 --train-iters 1 --lr 1e-4 --eval-iters 0
@@ -100,23 +102,19 @@ def job_of(family, settings):
     return load_settings(job, "the job")
 
 
-def slow(*values):
-    return pytest.param(*values, marks=pytest.mark.chaos)
-
-
 @pytest.mark.parametrize(
     ("family", "settings", "flags", "ranks"),
     [
         ("qwen3", {"make_vocab_size_divisible_by": 16}, TP2, 2),
         ("mixtral", {}, "--moe-grouped-gemm --expert-model-parallel-size 2", 2),
         ("deepseek_v3", {}, "--no-rope-fusion", 1),
-        slow("llama", {}, "--pipeline-model-parallel-size 2", 2),
-        slow("mixtral", {}, LOCAL_LAYERS, 1),
-        slow("qwen2_moe", {}, TP2, 2),
-        slow("gpt_oss", {}, "--moe-grouped-gemm", 1),
-        slow("smollm3", {}, "", 1),
-        slow("kimi_k2", {}, "", 1),
-        slow("glm4_moe", {}, "--moe-grouped-gemm", 1),
+        ("llama", {}, "--pipeline-model-parallel-size 2", 2),
+        ("mixtral", {}, LOCAL_LAYERS, 1),
+        ("qwen2_moe", {}, TP2, 2),
+        ("gpt_oss", {}, "--moe-grouped-gemm", 1),
+        ("smollm3", {}, "", 1),
+        ("kimi_k2", {}, "", 1),
+        ("glm4_moe", {}, "--moe-grouped-gemm", 1),
     ],
 )
 def test_stock_megatron_has_the_loss_of_the_exported_model(

@@ -15,6 +15,8 @@ from tests.gpu.cuda.jobs import STEPS, check_survives, kill, run_on_gpus
 from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 from tests.unit.families import FAMILIES, OTHERS
 
+pytestmark = pytest.mark.chaos
+
 MODEL = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4}
 OWN_KERNELS = ("deepseek_v3", "deepseek_v2_lite", "gpt_oss", "gemma_2", "hybrid")
 TWO_ROTARY_TABLES = ("gemma_3", "olmo_3")
@@ -50,11 +52,7 @@ def beside_local_layers(job, local):
 
 @pytest.mark.parametrize(
     "family",
-    [
-        pytest.param(name, marks=() if name == "llama_3_1" else pytest.mark.chaos)
-        for name, model in (FAMILIES | OTHERS).items()
-        if "provider" not in model
-    ],
+    [name for name, model in (FAMILIES | OTHERS).items() if "provider" not in model],
 )
 def test_the_default_layers_compute_what_the_local_ones_do(family):
     model = (FAMILIES | OTHERS)[family] | {"kv_channels": 8}
@@ -65,7 +63,6 @@ def test_the_default_layers_compute_what_the_local_ones_do(family):
     )
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("family", TWO_ROTARY_TABLES)
 def test_the_engine_computes_windows_with_their_own_rope(family):
     model = OTHERS[family] | {"kv_channels": 8}
@@ -106,7 +103,6 @@ def watch_engine(folder):
     StepLoop.__init__ = watch
 
 
-@pytest.mark.chaos
 def test_fp8_weights_are_cast_once_in_each_run_and_a_nan_is_traced_to_its_gpu(tmp_path):
     settings = (
         *shape(tensor=2, replicas=2),
@@ -153,7 +149,6 @@ def test_a_rank_without_the_target_does_not_look_faulty_in_the_fused_cross_entro
     assert trace.samples and trace.first_not_finite() is None
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     "layout",
     [

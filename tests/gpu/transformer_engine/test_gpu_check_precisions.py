@@ -12,6 +12,8 @@ from benchmarks.lib.ranks import run_forked
 from tests.e2e.jobs.forked import server
 from tests.emulator.environment import emulated_gpus
 
+pytestmark = pytest.mark.chaos
+
 IN_FP8 = "A layer of Transformer Engine was about to compute in FP8."
 
 

@@ -15,6 +15,8 @@ from tests.emulator.forking import call
 from tests.gpu.cuda.jobs import kill, run_on_gpus, run_on_one_cpu
 from tests.gpu.cuda.one_rank import first_rank, job_with_metadata, losses_of
 
+pytestmark = pytest.mark.chaos
+
 MODEL = {
     "num_layers": 1,
     "hidden_size": 48,

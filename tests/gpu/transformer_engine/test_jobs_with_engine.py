@@ -34,10 +34,8 @@ def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
     check_survives(tmp_path, settings, kill(phase), tolerance=ROUNDING, transformer_engine=True)
 
 
-@pytest.mark.parametrize(
-    "phase",
-    [pytest.param(each, marks=() if each == "backward" else pytest.mark.chaos) for each in PHASES],
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize("phase", PHASES)
 def test_a_script_of_megatron_lm_survives_a_killed_worker(tmp_path, phase):
     unchecked = "--set model.check=false"
     calm = run_script(tmp_path / "cpu", unchecked, SCRIPT, FLAGS)

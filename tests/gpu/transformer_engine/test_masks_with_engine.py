@@ -8,6 +8,8 @@ from tests.gpu.cuda.one_rank import first_rank, job_with_metadata
 from tests.gpu.cuda.packed import check_documents_are_isolated, computed
 from tests.gpu.transformer_engine.test_gpu_check_precisions import rows_of_check
 
+pytestmark = pytest.mark.chaos
+
 MODEL = {"num_layers": 2, "hidden_size": 32, "num_attention_heads": 4, "num_query_groups": 2}
 MODEL |= {"hidden_dropout": 0.2, "init_method_std": 0.2, "recompute_granularity": "selective"}
 
@@ -21,7 +23,7 @@ def beside_local_layers(job, local):
 
 @pytest.mark.parametrize(
     ("rate", "core"),
-    [(0, "TEDotProductAttention"), pytest.param(0.2, "CausalAttention", marks=pytest.mark.chaos)],
+    [(0, "TEDotProductAttention"), (0.2, "CausalAttention")],
 )
 def test_packed_microbatches_with_dropout(rate, core):
     model = MODEL | {"attention_dropout": rate}
@@ -30,7 +32,6 @@ def test_packed_microbatches_with_dropout(rate, core):
     assert call(beside_local_layers, fused, local, transformer_engine=True) == core
 
 
-@pytest.mark.chaos
 def test_the_row_of_gpu_check_holds(tmp_path):
     rows = rows_of_check(tmp_path, fp8=False, dropout="hidden_dropout")
     assert [row.verdict for row in rows] == [Verdict.HOLDS] * 4, rows

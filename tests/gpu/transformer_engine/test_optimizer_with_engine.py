@@ -7,6 +7,8 @@ from everstep.trainer.own_loop.step.optim import _adam_class
 from tests.emulator.forking import call
 from tests.unit.trainer.own_loop.step.test_optim import check_like_adamw, check_places_and_cuts
 
+pytestmark = pytest.mark.chaos
+
 
 def with_fused_adam(check):
     check(torch.float32, torch.device("cuda"))

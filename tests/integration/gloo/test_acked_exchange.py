@@ -15,6 +15,8 @@ from everstep.ntp.layout.groups import GroupAxis, GroupSpec
 from everstep.ntp.uneven.comm.acked_exchange import AckedExchange
 from everstep.ntp.uneven.comm.process_groups import is_connection_error
 
+pytestmark = pytest.mark.chaos
+
 TAG, READY_TAG = 1, 2
 BYTES = 64 << 20
 """Far more than the kernel buffers for a connection, so that the sender waits for the receiver."""

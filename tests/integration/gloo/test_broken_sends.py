@@ -14,6 +14,8 @@ from everstep.ntp.uneven.model.local_shards import StateBlock
 from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.ntp.uneven.reshard.run import BoxMove, reshard
 
+pytestmark = pytest.mark.chaos
+
 
 class AbortedAtSend:
     """A gloo group that is aborted right before its first send, too late for gloo to notice."""

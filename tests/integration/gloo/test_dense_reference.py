@@ -25,6 +25,8 @@ from everstep.ntp.layout.model_metadata import EMBEDDING
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.own_loop.metadata import sharded
 
+pytestmark = pytest.mark.chaos
+
 STEPS = 20
 AFTER_FIRST, AFTER_LAST = 1e-12, 1e-9
 
@@ -134,14 +136,6 @@ CASES = {
         for groups in (8, 4, 2)
     },
 }
-SAMPLE = {
-    "fail_heal_fail_heal",
-    "pp2_interleaved",
-    "pp2_tied_sequence_parallel_recompute",
-    "heads_sinks",
-}
-"""What CI runs, beside the experts and unequal shares of test_teams; ``make chaos`` runs
-the others."""
 
 
 def configuration(case: Case) -> RunConfig:
@@ -247,9 +241,6 @@ def _check_tied_copies(shown: list[Snapshot]) -> None:
             same_bits(f"tied {what} of {slot}", held[0], held[-1])
 
 
-@pytest.mark.parametrize(
-    "name",
-    [name if name in SAMPLE else pytest.param(name, marks=pytest.mark.chaos) for name in CASES],
-)
+@pytest.mark.parametrize("name", CASES)
 def test_uneven_steps_are_those_of_one_piece(cluster: Cluster, name: str) -> None:
     check_case(cluster, CASES[name])

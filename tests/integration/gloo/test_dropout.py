@@ -22,6 +22,8 @@ from everstep.trainer.data.own_loop.permutation import key_of
 from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.model.own_loop.request import request_of
 
+pytestmark = pytest.mark.chaos
+
 RATES = {"hidden_dropout": 0.2, "attention_dropout": 0.3}
 SAMPLES, LENGTH = 3, 96
 

@@ -32,7 +32,6 @@ SIX = EXPERTS | {
     "megatron": {"moe_aux_loss_coeff": 0.1},
 }
 DEEPSEEK = FAMILIES["deepseek_v3"]
-RARELY = pytest.mark.chaos
 FEW_GROUPS = SIZES | {"num_attention_heads": 8, "num_query_groups": 2}
 
 
@@ -107,12 +106,14 @@ def check_copies(reports, plan):
         raise Mismatch("the copies of the experts differ")
 
 
+@pytest.mark.chaos
 def test_expert_blocks_are_adopted_within_a_replica(cluster):
     _, reduced, _ = check(cluster, SIX, [(1, 0, 0)], tensor=3, replicas=2, expert_atoms=4)
     shards = reduced.layout.replica(1).shards
     assert [shards.local_atoms("expert_block", slot) for slot in range(3)] == [0, 12, 12]
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("atoms", [1, 4])
 def test_six_experts_on_a_ep_group_of_four_with_unequal_shares(cluster, atoms):
     check(
@@ -127,19 +128,22 @@ def test_six_experts_on_a_ep_group_of_four_with_unequal_shares(cluster, atoms):
     )
 
 
+@pytest.mark.chaos
 def test_one_ep_group_goes_on_from_its_mirrors(cluster):
     _, reduced, _ = check(cluster, SIX, [(1, 0, 0)], replicas=4, expert=4)
     assert reduced.kept_gradients is None and len(reduced.experts.layout.replicas[0].active) == 3
 
 
-@pytest.mark.parametrize("sequence_parallel", [pytest.param(False, marks=RARELY), True])
+@pytest.mark.chaos
+@pytest.mark.parametrize("sequence_parallel", [False, True])
 def test_a_ep_group_with_tensor_parallelism(cluster, sequence_parallel):
     shape = {"tensor": 2, "replicas": 2, "expert": 4, "sequence_parallel": sequence_parallel}
     _, reduced, _ = check(cluster, DEEPSEEK, [(0, 0, 1)], **shape)
     assert reduced.degrees() == ((1,), (2,))
 
 
-@pytest.mark.parametrize("is_sharded", [pytest.param(False, marks=RARELY), True])
+@pytest.mark.chaos
+@pytest.mark.parametrize("is_sharded", [False, True])
 def test_a_healthy_ep_group_keeps_its_gradients_and_groups(cluster, is_sharded):
     train = {"shard_optimizer": is_sharded}
     whole, reduced, _ = check(cluster, SIX, [(3, 0, 0)], train, replicas=4, expert=2)
@@ -149,7 +153,8 @@ def test_a_healthy_ep_group_keeps_its_gradients_and_groups(cluster, is_sharded):
     )
 
 
-@pytest.mark.parametrize("chunks", [1, pytest.param(2, marks=RARELY)])
+@pytest.mark.chaos
+@pytest.mark.parametrize("chunks", [1, 2])
 def test_a_ep_group_with_stages(cluster, chunks):
     model = DEEPSEEK | {"recompute_granularity": "full"}
     if chunks > 1:
@@ -157,17 +162,20 @@ def test_a_ep_group_with_stages(cluster, chunks):
     check(cluster, model, [(1, 1, 0)], pipeline=2, virtual_pipeline=chunks, replicas=3, expert=3)
 
 
+@pytest.mark.chaos
 def test_workers_take_experts_to_another_stage_and_ep_group(cluster):
     lost = [(0, 0, 0), (3, 0, 0)]
     assert check(cluster, SIX, lost, pipeline=2, replicas=4, expert=2)[1].movers
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("context", [2, 3])
 def test_a_context_is_cut_unevenly_and_anew(cluster, context):
     check(cluster, FAMILIES["llama_3_1"], [(1, 0, 0)], replicas=context, context=context)
 
 
-@pytest.mark.parametrize("sequence_parallel", [pytest.param(False, marks=RARELY), True])
+@pytest.mark.chaos
+@pytest.mark.parametrize("sequence_parallel", [False, True])
 def test_a_context_between_unlike_degrees(cluster, sequence_parallel):
     shape = {"tensor": 3, "replicas": 2, "context": 2, "sequence_parallel": sequence_parallel}
     _, reduced, _ = check(cluster, FAMILIES["llama_3_1"], [(0, 0, 1)], **shape)
@@ -175,18 +183,19 @@ def test_a_context_between_unlike_degrees(cluster, sequence_parallel):
     assert reduced.degrees() == ((2,), (3,)) and sum(map(len, fewer)) < sum(map(len, more))
 
 
-@RARELY
+@pytest.mark.chaos
 def test_a_context_with_cut_kv_groups(cluster):
     check(cluster, FEW_GROUPS, [(0, 0, 1)], tensor=3, replicas=2, context=2)
 
 
-@RARELY
+@pytest.mark.chaos
 def test_a_context_with_stages_and_a_healthy_ep_group(cluster):
     model = FAMILIES["llama_3_1"] | {"recompute_granularity": "selective"}
     _, reduced, _ = check(cluster, model, [(0, 1, 0)], pipeline=2, replicas=4, context=2)
     assert [each.replica for each in reduced.kept_gradients.kept] == [2, 3]
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("name", ["gpt_oss", "gpt_2", "llama_4"])
 def test_a_context_with_windows_sinks_and_other_positions(cluster, name):
     check(cluster, (FAMILIES | OTHERS)[name], [], replicas=2, context=2)
@@ -196,13 +205,14 @@ def test_context_and_experts_together(cluster):
     check(cluster, DEEPSEEK, [(2, 0, 0)], replicas=4, context=2, expert=4)
 
 
-@RARELY
+@pytest.mark.chaos
 def test_context_and_experts_with_every_other_parallelism(cluster):
     shape = {"tensor": 2, "pipeline": 2, "replicas": 2, "sequence_parallel": True}
     model = DEEPSEEK | {"recompute_granularity": "full"}
     check(cluster, model, [(1, 1, 0)], context=2, expert=4, **shape)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("trap", "parallel"),
     [
@@ -216,6 +226,7 @@ def test_a_bug_that_is_planted_in_a_ep_group_is_found(cluster, trap, parallel):
         check(cluster, SIX, [], trap=trap, **parallel)
 
 
+@pytest.mark.chaos
 def test_blocks_of_experts_take_the_grouped_kernel(cluster):
     model = EXPERTS | {"moe_ffn_hidden_size": 16, "megatron": {"moe_grouped_gemm": True}}
     config = job(model, {"dtype": "float32"}, replicas=3, expert=3)
@@ -240,6 +251,7 @@ def flipped_rank(rank, plan, wrong, copy):
     return check.find() if check.is_violated else None
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(("replicas", "expert", "copy"), [(6, 2, 0), (3, 3, 1)])
 def test_a_flipped_bit_in_the_experts_of_a_ep_group_is_found(cluster, replicas, expert, copy):
     (chapter,) = story(job(SIX, {"optimizer_mirrors": 2}, replicas=replicas, expert=expert), {})

@@ -19,6 +19,8 @@ from everstep.trainer.model.own_loop.fit import validated_metadata
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.step.training import Training
 
+pytestmark = pytest.mark.chaos
+
 DENSE = configuration(1, 1).model.model_dump(exclude_unset=True)
 TIED = DENSE | {"untie_embeddings_and_output_weights": False}
 SOME = ("embedding.*", "*.0.input_layernorm.*", "*.0.mlp.*", "*.1.*linear_qkv.weight")
@@ -70,9 +72,7 @@ def counting_rank(rank, config, chapters):
     return story_rank(rank, config, chapters, None).steps, seen
 
 
-@pytest.mark.parametrize(
-    "name", [n if n == "sharded" else pytest.param(n, marks=pytest.mark.chaos) for n in JOBS]
-)
+@pytest.mark.parametrize("name", JOBS)
 def test_a_job_that_loses_a_worker_is_one_process_and_frozen_weights_cost_nothing(cluster, name):
     model, freeze, train, parallel = JOBS[name]
     config = job(model, train=train | {"freeze": freeze, "global_batch_size": 5}, **parallel)

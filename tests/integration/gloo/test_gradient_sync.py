@@ -48,6 +48,8 @@ from everstep.ntp.uneven.sync.grad_sync import GradientSync
 from everstep.trainer.own_loop.step.data_parallel import connect
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
+pytestmark = pytest.mark.chaos
+
 SPECS = tensor_specs(SHAPE)
 
 

@@ -18,6 +18,8 @@ from test_training_equivalence import check_like, configuration, run_story
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 
+pytestmark = pytest.mark.chaos
+
 STEP = 2
 
 

@@ -23,8 +23,9 @@ from everstep.ntp.uneven.model.pipeline import ForwardBackward, MicroBatch
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.own_loop.metadata import sharded
 
+pytestmark = pytest.mark.chaos
+
 FIRST_TOKEN, TOLERANCE, WATCHED = 1, 1e-12, (0, 2, 4)
-RARELY = pytest.mark.chaos
 DENSE = model(SIZES, mtp_num_layers=2, window_size=[4, 0], window_attn_skip_freq=2)
 LATENT_EXPERTS = model(
     EXPERTS | {"num_query_groups": 10},
@@ -127,7 +128,7 @@ def check(cluster, data, sizes, lost=(), recompute=(), patch=in_small_blocks, **
     return [chapter.plan for chapter in chapters]
 
 
-@pytest.mark.parametrize("dropout", [{}, pytest.param(DROPOUT, marks=RARELY)], ids=bool)
+@pytest.mark.parametrize("dropout", [{}, DROPOUT], ids=bool)
 def test_at_tp3_of_4(cluster, data, dropout):
     shape = {"tensor": 4, "replicas": 2, "sequence_parallel": True}
     _, reduced, _ = check(cluster, data, DENSE | dropout, (1, 0, 2), **shape)
@@ -139,14 +140,12 @@ def test_with_cp2(cluster, data, dropout):
     check(cluster, data, DENSE | dropout, (1, 0, 0), SELECTIVE, **CP2)
 
 
-@RARELY
 @pytest.mark.parametrize("dropout", [{}, DROPOUT], ids=bool)
 def test_in_interleaved_stages_that_recompute(cluster, data, dropout):
     sizes = OTHERS["gpt_2"] | {"num_layers": 4} | dropout
     check(cluster, data, sizes, (), FULL, pipeline=2, virtual_pipeline=2, replicas=1)
 
 
-@RARELY
 @pytest.mark.parametrize(
     ("sizes", "lost", "parallel"),
     [
@@ -165,7 +164,6 @@ def test_other_models(cluster, data, sizes, lost, parallel):
     check(cluster, data, sizes, lost, **parallel)
 
 
-@RARELY
 @pytest.mark.parametrize(
     ("patch", "words"),
     [(positions_go_on, "instead of"), (recomputed_with_the_newest_masks, "CheckpointError")],

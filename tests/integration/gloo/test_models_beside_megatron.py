@@ -24,6 +24,8 @@ from everstep.ntp.uneven.model.router import follow_counts
 from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.model.own_loop.request import request_of
 
+pytestmark = pytest.mark.chaos
+
 DEEPSEEK = {k: v for k, v in FAMILIES["deepseek_v3"]["megatron"].items() if k not in LATENT}
 MODELS = {
     "deepseek": model(EXPERTS | {"moe_router_topk": 4}, **DEEPSEEK | {"mtp_num_layers": 2}),

@@ -41,6 +41,8 @@ from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.training import Training
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 
+pytestmark = pytest.mark.chaos
+
 
 def write_manifest(checkpoint: Checkpoint, **changes: Any) -> None:
     manifest = replace(checkpoint.manifest, **changes)

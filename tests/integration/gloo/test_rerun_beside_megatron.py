@@ -21,6 +21,8 @@ from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis
 from everstep.trainer.own_loop.rerun.machine import Next, RerunMachine, RerunState
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult
 
+pytestmark = pytest.mark.chaos
+
 FINE, WRONG, LARGE, LARGER = 2.0, math.nan, 90.0, 95.0
 SCRIPTS = [
     script

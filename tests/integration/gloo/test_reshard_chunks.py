@@ -28,6 +28,8 @@ from everstep.ntp.uneven.comm.process_groups import is_connection_error
 from everstep.ntp.uneven.reshard.chunks import TransferLimits
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
+pytestmark = pytest.mark.chaos
+
 CONFIRMATION_BYTES = 1
 
 
@@ -152,7 +154,7 @@ def cases_rank(rank: Rank, cases: list[Case]) -> list[Outcome | None]:
     return outcomes
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.chaos) for n in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(n for n in (1, 2))])
 def test_any_pair_of_layouts(cluster: Cluster, seed: int) -> None:
     rng = random.Random(seed)
     cases = [random_case(rng) for _ in range(5)]

@@ -42,6 +42,8 @@ from everstep.trainer.own_loop.step.shard_state import ShardState
 from everstep.trainer.own_loop.step.weights_digest import WeightsDigest
 from everstep.trainer.weights.own_loop.chunk_file import held_chunks, read_chunks
 
+pytestmark = pytest.mark.chaos
+
 MEMBER = Member(DeviceId(0, 0), 1)
 SMALL = ("model.num_layers=2", "model.hidden_size=32", "model.ffn_hidden_size=44")
 FIRST, SECOND = CheckpointId(3, 2), CheckpointId(7, 2)

@@ -17,6 +17,8 @@ from everstep.ntp.common.send_recv import Message
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
 
+pytestmark = pytest.mark.chaos
+
 BIG = 64 * 1024 * 1024
 """Elements of a message that no buffers of a connection hold."""
 

@@ -97,6 +97,7 @@ def test_shards_are_cut_anew_as_replicas_change_their_roles(tmp_path: Path, calm
     assert losses == pytest.approx([step["loss"] for step in calm.steps[:24]], abs=1e-9)
 
 
+@pytest.mark.chaos
 def test_owner_and_mirror_lost_at_once_are_restored(tmp_path: Path) -> None:
     faults = [kill(8, 0, 1, "forward"), kill(8, 2, 1, "forward")]
     overrides = [*JOB, SHARDED, "train.steps=16", "checkpoint.every_steps=4"]
@@ -108,7 +109,8 @@ def test_owner_and_mirror_lost_at_once_are_restored(tmp_path: Path) -> None:
     assert restore["step"] in (3, 7)
 
 
-@pytest.mark.parametrize("first", [True, pytest.param(False, marks=pytest.mark.chaos)])
+@pytest.mark.chaos
+@pytest.mark.parametrize("first", [True, False])
 def test_a_job_goes_on_with_its_optimizer_divided_or_not(
     tmp_path: Path, calm: Run, first: bool
 ) -> None:
@@ -155,7 +157,8 @@ def test_a_job_on_documents_of_its_own(tmp_path: Path) -> None:
         assert [v for v in measured if v] == pytest.approx([v for v in expected if v], abs=1e-9)
 
 
-@pytest.mark.parametrize("dtype", ["bfloat16", pytest.param("float16", marks=pytest.mark.chaos)])
+@pytest.mark.chaos
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_stages_with_a_tied_embedding_in_half_precision(tmp_path: Path, dtype: str) -> None:
     """The same losses bit for bit, validation too, until a worker is killed."""
     job = [

@@ -19,6 +19,8 @@ from everstep.ntp.uneven.comm.communicator import GroupAborted
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.step.training import Training
 
+pytestmark = pytest.mark.chaos
+
 
 @pytest.mark.parametrize("name", JOBS)
 def test_100_generations_leak_nothing(cluster: Cluster, name):

@@ -3,6 +3,7 @@
 The job trains a step. Then each bit is flipped in turn, and the ranks compare their state.
 """
 
+import pytest
 import torch
 import torch.distributed as dist
 from story import members_of, story, story_rank
@@ -12,6 +13,8 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.rerun.corruption import Corruption
 from everstep.trainer.own_loop.step.training import Training
+
+pytestmark = pytest.mark.chaos
 
 OWNER, OTHER_OWNER, MIRROR = Coordinate(0, 0, 1), Coordinate(1, 0, 1), Coordinate(4, 0, 0)
 GUEST = Coordinate(2, 0, 1)

@@ -123,6 +123,7 @@ def check_like(got: list[StepDone], wanted: list[StepDone], tolerance: float = T
 SLOT = Coordinate(1, 0, 0)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("split", [(2, 2), (3, 1)])
 def test_two_replicas_are_one(cluster: Cluster, split: tuple[int, ...]) -> None:
     check_training(cluster, {}, split)
@@ -132,6 +133,7 @@ def test_a_reduced_replica_changes_nothing(cluster: Cluster) -> None:
     check_training(cluster, {2: (SLOT,), 4: ()})
 
 
+@pytest.mark.chaos
 def test_a_dropped_replica_changes_nothing(cluster: Cluster) -> None:
     check_training(cluster, {1: (SLOT, Coordinate(1, 0, 1)), 3: (SLOT,), 4: ()})
 
@@ -143,6 +145,7 @@ def moving_story(config: RunConfig, absent: Mapping[int, tuple[Coordinate, ...]]
     return chapters
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("tensor", "pipeline", "absent"),
     [

@@ -40,6 +40,8 @@ from everstep.ntp.uneven.model.slot import Slot
 from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.own_loop.step.shard_state import ShardState
 
+pytestmark = pytest.mark.chaos
+
 SEQUENCE = 16
 TOLERANCE = 1e-12
 CPU = torch.device("cpu")
