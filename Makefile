@@ -91,24 +91,28 @@ setup: $(STAMP) ## Only install everstep and the development tools into .venv
 ## On your GPUs
 
 # With the wheels of gpu-wheels and no environment, gpu-check runs on the machine's own Python.
+# CHECK_FLAGS passes options to it, such as --only.
 WHEELS := build/wheels
 BARE := $(if $(wildcard $(STAMP)),,$(wildcard $(WHEELS)))
-gpu-check: $(if $(CPU)$(DRIVER),$(if $(BARE),$(WHEELS)/unpacked,$(STAMP))) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
+CHECK_PACKAGES := $(if $(BARE),$(WHEELS)/unpacked,$(MEGATRON))
+gpu-check: $(if $(CPU)$(DRIVER),$(CHECK_PACKAGES)) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
 	$(if $(CPU)$(DRIVER),,$(error This machine has no NVIDIA GPU. Run make gpu-check CPU=1 to use emulated GPUs))
-	@$(if $(BARE),PYTHONPATH=$(CURDIR)/src:$(CURDIR)/$(WHEELS)/unpacked$${PYTHONPATH:+:$$PYTHONPATH} $(PYTHON),$(BIN)/python) \
-		-m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 1500)
+	@$(call path,$(CHECK_PACKAGES))$${PYTHONPATH:+:$$PYTHONPATH} \
+		$(if $(BARE),$(PYTHON),$(BIN)/python) -m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 3600) $(CHECK_FLAGS)
 
-# The wheels that an offline machine with Python 3.12 and torch may lack.
+# The wheels that an offline machine with this version of Python, and with torch, may lack.
+WHEELS_PYTHON ?= 3.12
 gpu-wheels: ## Download the wheels that gpu-check needs on an offline machine to build/wheels
 	rm -rf $(WHEELS) $(WHEELS).part
-	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version 3.12 \
+	$(PYTHON) -m pip download --quiet --no-deps --only-binary :all: --python-version $(WHEELS_PYTHON) --ignore-requires-python \
 		$(foreach each,2014 _2_24 _2_28,--platform manylinux$(each)_$(shell uname -m)) \
 		--dest $(WHEELS).part megatron-core==$(NEWEST_MEGATRON) $$(grep -E \
-		'^(annotated-types|msgspec|psutil|pydantic|setproctitle|shellingham|typing[-_])' constraints.txt)
+		'^(annotated-types|msgspec|psutil|pydantic|safetensors|setproctitle|shellingham|typing[-_])' constraints.txt)
 	mv $(WHEELS).part $(WHEELS)
 
 $(WHEELS)/unpacked:
 	for each in $(WHEELS)/*.whl; do $(PYTHON) -m zipfile --extract $$each $@.part || exit; done
+	cd $@.part && $(megatron.patch)
 	mv $@.part $@
 
 ## Longer runs
@@ -116,10 +120,15 @@ $(WHEELS)/unpacked:
 # Two suites run at a time, so that one computes while the other imports or waits for a lease to
 # expire. With more, jobs would miss their deadlines on two cores. The short suites come last, so
 # that both cores are busy until the end.
-test-all: setup-all conda-setup ## Run the tests that `make test` leaves out (most of an hour, needs micromamba)
-	@$(PYTHON) -m tests.suites --jobs 2 --background test-kubernetes --background test-planted-bugs \
-		test-megatron-loop test-services test-jobs test-slurm test-rest test-engine test-gloo test-cuda \
-		test-weights test-scripts test-gpu-check test-oldest-megatron test-installed test-vendor test-newest-torch
+SUITES := test-megatron-loop test-kubernetes test-own-loop test-slurm test-rest test-engine \
+	test-gpu-check test-oldest-megatron test-vendor test-installed check-workflows
+# These have no deadlines, or mostly wait, so they run beside the others.
+BACKGROUND_SUITES := test-planted-bugs test-services
+test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
+	@$(PYTHON) -m tests.suites --jobs 2 $(SUITES) $(BACKGROUND_SUITES:%=--background %)
+
+list-ci:
+	@printf '%s\n' check docs demo test $(SUITES) $(BACKGROUND_SUITES)
 
 kube-test: kube-install $(MEGATRON) $(VENV)/packages/engine ## Run the Helm chart on a local Kubernetes control plane (needs micromamba)
 	$(call path,$(MEGATRON)) $(PYTEST) tests/e2e/kubernetes
@@ -128,8 +137,10 @@ slurm-test: $(MEGATRON) $(VENV)/packages/engine ## Run jobs on a local Slurm clu
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) tests/e2e/slurm
 
 chaos: setup-all conda-setup ## Run the long failure tests that CI only samples (many hours, needs micromamba)
-	@$(PYTHON) -m tests.suites chaos-megatron-loop chaos-add-ons chaos-engine chaos-own-loop chaos-on-gpus \
-		chaos-processes chaos-kubernetes chaos-simulation test-s3 test-vendor-all
+	@$(PYTHON) -m tests.suites $(CHAOS_PARTS)
+
+list-chaos: ## List the parts of `make chaos`, which are targets of about an hour each
+	@printf '%s\n' $(CHAOS_PARTS)
 
 PEERS := $(VENV)-peers
 bench: kube-install $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
@@ -181,17 +192,10 @@ SERVICE_TESTS := $(addprefix tests/integration/,store processes helm images)
 test-services: kube-install
 	$(PYTEST) $(SERVICE_TESTS)
 
-test-jobs: $(KUBE_STAMP)
-	$(PYTEST) tests/e2e/jobs $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
-
-test-gloo: $(STAMP)
-	$(PYTEST) tests/integration/gloo
-
-test-cuda: $(STAMP)
-	$(PYTEST) tests/gpu/cuda
-
-test-weights: $(VENV)/packages/transformers4
-	$(PYTEST) tests/e2e/weights
+# One real job for each area of everstep's own loop, and what the releases have stored.
+OWN_LOOP_TESTS := tests/e2e/jobs tests/e2e/scripts tests/e2e/weights tests/released tests/integration/gloo tests/gpu/cuda
+test-own-loop: setup-all
+	$(PYTEST) $(OWN_LOOP_TESTS) $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
 
 test-kubernetes: kube-test
 
@@ -208,36 +212,32 @@ test-vendor: $(STAMP)
 		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
 		@echo "Skipped, because the oldest packages have no wheels for this Python.")
 
+# One check of Megatron's loop, which must not be skipped.
 test-gpu-check:
-	$(MAKE) gpu-check CPU=1
+	$(MAKE) gpu-check CPU=1 CHECK_FLAGS='--only "hangs, NCCL error"'
+	grep -F '"skipped": []' gpu-check.json
+
+WORKFLOW_LINTER := $(VENV)/packages/actionlint-$(ACTIONLINT)/bin/actionlint
+check-workflows: $(WORKFLOW_LINTER)
+	$(WORKFLOW_LINTER)
 
 # Whatever no other suite names runs here, so that a new directory of tests cannot be forgotten.
 test-rest: setup-all
-	$(PYTEST) tests $(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) tests/e2e/jobs tests/integration/gloo \
-		tests/gpu/cuda tests/e2e/weights tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
+	$(PYTEST) tests $(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
+		tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 
 test-megatron-loop: conda-setup
 	$(call conda-pytest) tests/gpu/megatron_loop $(MEGATRON_RECOVERY_TESTS:%=--ignore %)
 
+# The emulator's kernels and the runs of stock Megatron, and the other tests that need its scripts.
 ENGINE_TESTS := tests/gpu/transformer_engine tests/gpu/stock_megatron
 test-engine: conda-setup
-	$(call conda-pytest) $(ENGINE_TESTS)
-
-test-scripts: conda-setup
-	$(call conda-pytest) -m 'chaos or not chaos' -k 'megatron_lm or beside or regains or uneven_shards or fast_paths' \
-		tests/e2e/scripts/test_megatron_lm.py tests/e2e/scripts/test_megatron_lm_loop.py \
-		tests/released/test_released_megatron_lm.py \
-		tests/integration/gloo/test_models.py tests/integration/gloo/test_models_beside_megatron.py
+	$(call conda-pytest) $(ENGINE_TESTS) tests/e2e/scripts/test_megatron_lm_loop.py tests/released/test_released_megatron_lm.py
 
 test-oldest-megatron: conda-setup
-	$(call conda-pytest,$(OLDEST)) -m 'chaos or not chaos' tests/gpu/megatron_loop/test_any_version.py
-	$(call conda-pytest,$(MUON)) -m 'chaos or not chaos' \
-		tests/gpu/megatron_loop/test_muon.py::test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits
-
-test-newest-torch: conda-install
-	$(call conda-pytest) tests/unit/ntp/uneven/sync tests/unit/trainer/own_loop/step/test_optim.py tests/unit/ntp/uneven/model/test_rotary.py
+	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/gpu/megatron_loop/test_any_version.py
 
 # The installed package must work in a directory whose modules have the same names as ours, and
 # without triton, which it does not install.
@@ -247,51 +247,7 @@ test-installed: conda-install
 		&& echo 'import sys; sys.modules["triton"] = None' > startup/sitecustomize.py \
 		&& PYTHONPATH=$$folder/startup $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
 
-# Suites of `make chaos`.
-
-chaos-megatron-loop: conda-setup $(CONDA)/packages/loaders
-	$(call conda-pytest) -m chaos tests/gpu/megatron_loop
-	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
-
-chaos-add-ons: conda-setup $(CONDA)/packages/nvrx
-	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
-	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
-		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py)
-
-chaos-engine: conda-setup
-	$(call conda-pytest) -m chaos $(ENGINE_TESTS)
-
-chaos-own-loop: setup-all
-	$(PYTEST) -n 2 --dist loadfile -m chaos tests --ignore tests/e2e/kubernetes --ignore tests/integration/processes
-
-# These files of tests/e2e/jobs run a second time, on emulated GPUs.
-ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
-chaos-on-gpus: $(STAMP)
-	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST) -n 2 --dist loadfile -m 'chaos or not chaos' \
-		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
-
-chaos-processes: $(STAMP)
-	$(PYTEST) -m chaos tests/integration/processes
-
-chaos-kubernetes: setup-all
-	$(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/kubernetes
-
-chaos-simulation: setup-all
-	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
-	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
-
-# The test that is left out needs a click that captures standard error separately.
-test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
-	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
-	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
-	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
-		--ignore tests/unit/trainer/config/test_input_limits.py \
-		tests/gpu/cuda/test_jobs_on_gpus.py::test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint \
-		tests/gpu/megatron_loop/test_on_several_hosts.py
-
-WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
-test-s3: $(WEED) $(VENV)/packages/s3fs
-	EVERSTEP_WEED=$(abspath $(WEED)) $(call path,$(VENV)/packages/s3fs) $(PYTEST) -m chaos tests/e2e/jobs/test_s3.py
+include tests/chaos.mk
 
 ## Installing and cleaning
 
@@ -313,6 +269,10 @@ clean: ## Remove runs and caches, but keep .venv*
 # What `make test-all` needs in each environment.
 setup-all: kube-install $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/transformers4
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge)
+
+# The first test would compile the GPU emulator too, but a core is idle while pip installs.
+conda-emulator: conda-setup
+	$(CONDA)/bin/python -c 'from tests.emulator.build import built_library; built_library()'
 
 # The stamp is written last, so that an interrupted installation is retried. One test needs
 # nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in every process.
@@ -392,6 +352,10 @@ $(CONDA)/packages/%: versions.mk constraints.txt $(CONDA_STAMP)
 
 $(VENDOR)/packages/%: versions.mk $(VENDOR_STAMP)
 	$(install-add-on)
+
+$(WORKFLOW_LINTER): | $(STAMP)
+	$(NEEDS_MICROMAMBA)
+	micromamba create --yes --quiet --prefix $(abspath $(@D)/..) --channel conda-forge actionlint=$(ACTIONLINT)
 
 $(WEED): | $(STAMP)
 	micromamba create --yes --quiet --prefix $(abspath $(@D)/..) --channel conda-forge seaweedfs=$(SEAWEEDFS)

@@ -9,6 +9,7 @@ CONDA_PYTHON := 3.13
 CONDA_TORCH := 2.14.1
 KUBERNETES := 1.34.3
 HELM := 4.2.0
+ACTIONLINT := 1.7.12
 SEAWEEDFS := 4.18
 
 # .venv-vendor has exactly the lower bounds of pyproject.toml, and a click that is as old as its typer.

@@ -55,8 +55,9 @@ class Checkout:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Checkout:
-    for name in ("Makefile", "versions.mk", "pyproject.toml", "constraints.txt"):
-        shutil.copy(ROOT / name, tmp_path)
+    (tmp_path / "tests").mkdir()
+    for name in ("Makefile", "versions.mk", "tests/chaos.mk", "pyproject.toml", "constraints.txt"):
+        shutil.copy(ROOT / name, tmp_path / name)
     for name in ("python3", "python3.12"):
         (tmp_path / name).write_text(INTERPRETER)
         (tmp_path / name).chmod(0o755)

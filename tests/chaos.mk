@@ -1,0 +1,104 @@
+# The parts of `make chaos`, which run the tests with the marker `chaos`. Each part is sized for
+# about an hour on two cores, so split one that grows beyond that.
+
+MEGATRON_AREAS := recoveries guests shrinking state operations
+CHAOS_PARTS := $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run versions gpu-check kubernetes \
+	simulation properties own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
+.PHONY: $(CHAOS_PARTS)
+
+# Megatron's loop. These are patterns of the files in tests/gpu/megatron_loop.
+
+recoveries.files := same_bits_as_stock *communicators surviving_ranks warm_spares falling_back repeated_step \
+	running_again levels failing_loads failing_saves storage_faults on_several_hosts partition_* clock_jumps
+guests.files := *guests* gpu_memory wrong_layouts
+shrinking.files := fewer_replicas without_a_spare shrinking_* scaling_* batch_tolerance microbatch_groups \
+	ramps_and_phases bert_and_t5 mimo
+state.files := fp8 fsdp muon rarer_* own_state state_* restoring without_snapshots
+operations.files := hangs_* naming_the_gpu reruns_* *spikes bad_data skipped_batches rollback_requests \
+	documents_* injecting_* profiling_* updates verify what_a_job_leaves
+
+files-of = $(foreach area,$(1),$(wildcard $($(area).files:%=tests/gpu/megatron_loop/test_%.py)))
+LONG_RUN := tests/gpu/megatron_loop/long_run
+
+$(MEGATRON_AREAS:%=chaos-%): chaos-%: conda-setup $(CONDA)/packages/loaders
+	$(call conda-pytest) -m chaos $(call files-of,$*)
+
+# Bridge, data loaders and unusual scripts, and any new file that no area names.
+chaos-scripts: conda-setup $(CONDA)/packages/loaders
+	$(call conda-pytest) -m chaos tests/gpu/megatron_loop \
+		$(addprefix --ignore ,$(LONG_RUN) $(call files-of,$(MEGATRON_AREAS)))
+
+chaos-long-run: conda-setup
+	$(call conda-pytest) -m chaos $(LONG_RUN)
+
+# Both loops.
+
+chaos-versions: setup-all conda-setup
+	@$(PYTHON) -m tests.suites test-add-ons test-newest-versions test-vendor-all test-s3
+
+chaos-gpu-check:
+	$(MAKE) gpu-check CPU=1
+
+chaos-kubernetes: setup-all
+	$(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/kubernetes
+
+chaos-simulation: $(STAMP)
+	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
+
+chaos-properties: setup-all
+	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis
+
+# everstep's own loop.
+
+PYTEST_IN_PAIRS = $(PYTEST) -n 2 --dist loadfile
+
+chaos-own-loop-jobs: setup-all
+	$(PYTEST_IN_PAIRS) -m chaos tests/e2e/jobs
+
+NUMERICS_TESTS := tests/integration/gloo tests/gpu/cuda
+chaos-own-loop-numerics: setup-all
+	$(PYTEST_IN_PAIRS) -m chaos $(NUMERICS_TESTS)
+
+# These files of tests/e2e/jobs run a second time, on emulated GPUs.
+ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
+chaos-own-loop-on-gpus: $(STAMP)
+	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST_IN_PAIRS) -m 'chaos or not chaos' \
+		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
+
+chaos-own-loop-engine: conda-setup
+	$(call conda-pytest) -m chaos $(ENGINE_TESTS)
+
+# Weights, Slurm, torchrun and whatever else no other part names.
+chaos-rest: setup-all
+	$(PYTEST_IN_PAIRS) -m chaos tests \
+		$(addprefix --ignore ,tests/e2e/jobs $(NUMERICS_TESTS) tests/e2e/kubernetes tests/integration/processes)
+	$(PYTEST) -m chaos tests/integration/processes
+
+# The suites of chaos-versions.
+
+.PHONY: test-add-ons test-newest-versions test-vendor-all test-s3
+
+test-add-ons: conda-setup $(CONDA)/packages/nvrx
+	$(call conda-pytest,$(OLDEST)) -m chaos tests/gpu/megatron_loop/test_any_version.py
+	$(call conda-pytest,$(MUON)) -m 'chaos or not chaos' $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
+	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
+		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py)
+
+test-newest-versions: conda-setup
+	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
+	$(call conda-pytest) -m 'chaos or not chaos' -k 'megatron_lm or beside or regains or uneven_shards or fast_paths' \
+		tests/e2e/scripts/test_megatron_lm.py tests/integration/gloo/test_models.py tests/integration/gloo/test_models_beside_megatron.py
+	$(call conda-pytest) $(addprefix tests/unit/,ntp/uneven/sync ntp/uneven/model/test_rotary.py trainer/own_loop/step/test_optim.py)
+
+# The test that is left out needs a click that captures standard error separately.
+test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
+	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
+	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
+	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
+		--ignore tests/unit/trainer/config/test_input_limits.py \
+		tests/gpu/cuda/test_jobs_on_gpus.py::test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint \
+		tests/gpu/megatron_loop/test_on_several_hosts.py
+
+WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
+test-s3: $(WEED) $(VENV)/packages/s3fs
+	EVERSTEP_WEED=$(abspath $(WEED)) $(call path,$(VENV)/packages/s3fs) $(PYTEST) -m chaos tests/e2e/jobs/test_s3.py
