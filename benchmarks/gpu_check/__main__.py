@@ -129,6 +129,7 @@ def _restart_on_emulator() -> NoReturn:
 
 
 def _checks() -> dict[str, Check]:
+    """Return the checks in order. Megatron's loop comes first, in case the time runs out."""
     from benchmarks.gpu_check import (
         aborts,
         demo,
@@ -143,27 +144,7 @@ def _checks() -> dict[str, Check]:
         snapshot_buffers,
     )
 
-    return {
-        "one worker": jobs.alone,
-        "profile": profiles.profiled,
-        "abort during a kernel": aborts.abort_during_kernel,
-        "bfloat16": partial(precisions.uneven, fp8=False),
-        "fast paths": partial(precisions.uneven, fp8=False, fast=True),
-        "packed, hidden dropout": partial(precisions.uneven, fp8=False, dropout="hidden_dropout"),
-        "packed, attention dropout": partial(
-            precisions.uneven, fp8=False, dropout="attention_dropout"
-        ),
-        "FP8": partial(precisions.uneven, fp8=True),
-        **{
-            f"hybrid, {name}": partial(hybrids.compare_with_cpu, name=name)
-            for name in hybrids.MIXERS
-        },
-        "overlapped pipeline messages": jobs.interleaved,
-        "shared GPU, gloo": jobs.sharing_over_gloo,
-        "shared GPU, NCCL": jobs.sharing_over_nccl,
-        "one GPU per worker": jobs.one_gpu_per_worker,
-        "kill in an all-reduce": partial(aborts.peer_killed, connecting=False),
-        "kill while connecting": partial(aborts.peer_killed, connecting=True),
+    on_megatrons_loop: dict[str, Check] = {
         "Megatron's loop": megatron_loop.bfloat16,
         "in place, selective aborts": in_place.repeated_aborts,
         "in place, other rank numbers": in_place.other_rank_numbers,
@@ -186,6 +167,29 @@ def _checks() -> dict[str, Check]:
             for name in megatron_loop.RARER_STATE
         },
     }
+    on_own_loop: dict[str, Check] = {
+        "one worker": jobs.alone,
+        "profile": profiles.profiled,
+        "abort during a kernel": aborts.abort_during_kernel,
+        "bfloat16": partial(precisions.uneven, fp8=False),
+        "fast paths": partial(precisions.uneven, fp8=False, fast=True),
+        "packed, hidden dropout": partial(precisions.uneven, fp8=False, dropout="hidden_dropout"),
+        "packed, attention dropout": partial(
+            precisions.uneven, fp8=False, dropout="attention_dropout"
+        ),
+        "FP8": partial(precisions.uneven, fp8=True),
+        **{
+            f"hybrid, {name}": partial(hybrids.compare_with_cpu, name=name)
+            for name in hybrids.MIXERS
+        },
+        "overlapped pipeline messages": jobs.interleaved,
+        "shared GPU, gloo": jobs.sharing_over_gloo,
+        "shared GPU, NCCL": jobs.sharing_over_nccl,
+        "one GPU per worker": jobs.one_gpu_per_worker,
+        "kill in an all-reduce": partial(aborts.peer_killed, connecting=False),
+        "kill while connecting": partial(aborts.peer_killed, connecting=True),
+    }
+    return on_megatrons_loop | on_own_loop
 
 
 def _rows(name: str, check: Check, session: Session) -> Iterator[Row]:
