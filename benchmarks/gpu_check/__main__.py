@@ -1,14 +1,17 @@
 """Check everstep's guarantees on the NVIDIA GPUs of this machine, in at most 25 minutes.
 
-The results are printed as a table and written to a JSON file. Runs and logs are kept in runs/. The
-exit code is 0 if all checks pass, 1 if a check fails, and 2 if there is no GPU. With --cpu, the
-exit code is 3 if the emulator reports a fault, such as a race. `make gpu-check` exits with 2 in all
-of these error cases.
+The checks of Megatron's loop run first. The results are printed as a table, followed by every
+skipped check with what it needs and the remedy. Both are written to a JSON file. Runs and logs are
+kept in runs/.
 
-The checks of Megatron's loop need megatron-core 0.19 or newer. To run them without a GPU:
+The exit code is 0 if all checks that ran have passed, 1 if a check fails or the time runs out, and
+2 if there is no GPU. With --cpu, it is 3 if the emulator reports a fault, such as a race.
+`make gpu-check` exits with 2 in all of these error cases.
 
-    make conda-install
-    PYTHONPATH=src .venv-conda/bin/python -m benchmarks.gpu_check --cpu --only Megatron
+Megatron's loop needs megatron-core 0.19 or newer, which `make gpu-check` provides on every
+supported Python. It takes this program's options in CHECK_FLAGS:
+
+    make gpu-check CPU=1 CHECK_FLAGS='--only "in place"'
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from benchmarks.gpu_check.session import Row, Session, Verdict, is_emulated
+from benchmarks.gpu_check import remedies, skips
+from benchmarks.gpu_check.session import OutOfTimeError, Row, Session, Verdict, is_emulated
 from benchmarks.lib.common import ROOT, progress, run_main
 from benchmarks.lib.ranks import rank_server
 from everstep.trainer.launch.preflight import count_accelerators
@@ -103,22 +107,36 @@ def main() -> None:
         if not session.machine.cards:
             parser.exit(2, NO_GPU + "\n")
         rows = [
-            (name, row) for name, check in checks.items() for row in _rows(name, check, session)
+            (name, row) for name, check in checks.items() for row in rows_of(name, check, session)
         ]
+    holds = report(session, rows, round(time.monotonic() - began), options.output)
+    sys.exit(0 if holds else 1)
+
+
+def report(session: Session, rows: list[tuple[str, Row]], seconds: int, output: Path) -> bool:
+    """Print the rows of the named checks, write them to `output`, and return whether none fails."""
     holds = all(row.verdict is not Verdict.FAILS for _, row in rows)
-    seconds = round(time.monotonic() - began)
+    skipped = skips.find(rows)
     _print(f"{session.machine}; {seconds} s", rows)
+    skips.show(skipped)
     listed = [{"check": name, **asdict(row)} for name, row in rows]
-    report = {
+    results = {
         "holds": holds,
         "seconds": seconds,
         "machine": asdict(session.machine),
         "rows": listed,
+        "skipped": [asdict(skip) for skip in skipped],
     }
-    options.output.write_text(json.dumps(report, indent=2) + "\n")
-    outcome = "All checks that ran have passed." if holds else "At least one check failed."
-    print(f"{outcome} The results are in {options.output}, and the logs are in {folder}.")
-    sys.exit(0 if holds else 1)
+    output.write_text(json.dumps(results, indent=2) + "\n")
+    print(f"The results are in {output}, and the logs are in {session.folder}.")
+    if all(row.remedy for _, row in rows):
+        outcome = "No check has run."
+    elif holds:
+        outcome = "All checks that ran have passed."
+    else:
+        outcome = "At least one check failed."
+    print(outcome, skips.count(skipped, len({name for name, _ in rows})))
+    return holds
 
 
 def _restart_on_emulator() -> NoReturn:
@@ -192,11 +210,13 @@ def _checks() -> dict[str, Check]:
     return on_megatrons_loop | on_own_loop
 
 
-def _rows(name: str, check: Check, session: Session) -> Iterator[Row]:
+def rows_of(name: str, check: Check, session: Session) -> Iterator[Row]:
     """Yield the results of a check. An exception fails this check, and does not stop the others."""
     progress(name)
     try:
         yield from check(session)
+    except OutOfTimeError:
+        yield Row("needs more time", Verdict.FAILS, remedy=remedies.MORE_TIME)
     except Exception as error:
         progress(traceback.format_exc())
         yield Row(

@@ -17,6 +17,7 @@ from threading import Thread, Timer
 import torch
 import torch.distributed as dist
 
+from benchmarks.gpu_check import remedies
 from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
 from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
 from everstep.elastic.linux.system_calls import pidfd_open
@@ -39,7 +40,7 @@ def abort_during_kernel(session: Session) -> Iterator[Row]:
 def peer_killed(session: Session, *, connecting: bool) -> Iterator[Row]:
     """Kill one of two ranks while the other is `connecting`, or else in an all-reduce."""
     if len(session.machine.cards) < 2:
-        yield needs("two GPUs")
+        yield needs("two GPUs", remedies.MORE_GPUS)
         return
     name = "connecting" if connecting else "all-reduce"
     yield from session.ranks(name, _peer_killed, 2, connecting)[0]

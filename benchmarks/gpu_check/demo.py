@@ -19,7 +19,9 @@ def on_real_gpus(session: Session) -> Iterator[Row]:
     machine = session.machine
     is_too_old = Version(machine.megatron).release < (0, 21)
     if machine.is_emulated or len(machine.cards) < GPUS or is_too_old:
-        yield needs("four real GPUs, and megatron-core 0.21")
+        yield needs(
+            "four real GPUs, and megatron-core 0.21", "Run `make gpu-check` on four real GPUs."
+        )
         return
     folder, limit = session.folder / "demo", session.limit_seconds
     with redirect_stdout(sys.stderr):

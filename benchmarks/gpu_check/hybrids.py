@@ -39,6 +39,8 @@ MIXERS = {
     ),
 }
 """For each layer type, the modules that it needs and its `model.megatron` setting."""
+PACKAGES = {"fla": "flash-linear-attention"}
+"""The modules that pip knows by another name."""
 GRADIENT_ROUNDING = 0.15
 """Relative tolerance between bfloat16 and float32. A wrong kernel or shard is off by about 1."""
 
@@ -48,7 +50,8 @@ def compare_with_cpu(session: Session, *, name: str) -> Iterator[Row]:
     # The emulator replaces the kernels, but not the other modules that megatron-core imports.
     modules = ("einops", "triton") if is_emulated() else MIXERS[name][0]
     if lacking := [module for module in modules if not find_spec(module)]:
-        yield needs(" and ".join(lacking))
+        packages = " ".join(PACKAGES.get(module, module) for module in lacking)
+        yield needs(" and ".join(lacking), f"Run `pip install {packages}` in this environment.")
         return
     model_metadata(_configuration(name))
     logs = name.replace(" ", "-")

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from benchmarks.gpu_check import remedies
 from benchmarks.gpu_check.megatron_loop import LARGE
 from benchmarks.gpu_check.session import Row, Session, measured, needs, promise
 from benchmarks.lib.megatron_jobs import launchers
@@ -44,6 +45,8 @@ def repeated_aborts(session: Session) -> Iterator[Row]:
     yield from _survival(job, [gpus - 1] * len(faults))
     if gpus > 2:
         yield _kept_communicators("communicators work after others were aborted", job)
+    else:
+        yield needs("four GPUs to abort only some communicators", remedies.MORE_GPUS)
     _, *used = job.records.used_bytes(gpus - 1)
     growth = (used[-1] - max(used[:2])) / 2**20
     yield promise("aborts return their GPU memory, growth in MiB", growth < MOST_GROWTH_MIB, growth)
@@ -76,8 +79,8 @@ def warm_spare(session: Session) -> Iterator[Row]:
 def lacks(session: Session, gpus: int) -> Row | None:
     """Return the row of a skipped check, if the machine cannot run Megatron on so many GPUs."""
     if not launchers.has_megatron_training():
-        return needs(launchers.NEEDED)
-    return needs(f"{gpus} GPUs") if len(session.machine.cards) < gpus else None
+        return needs(launchers.NEEDED, remedies.MEGATRON)
+    return needs(f"{gpus} GPUs", remedies.MORE_GPUS) if len(session.machine.cards) < gpus else None
 
 
 def _survival(job: _Job, survivors: list[int]) -> Iterator[Row]:

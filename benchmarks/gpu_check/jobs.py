@@ -9,7 +9,7 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from benchmarks.gpu_check import aborts, watched
+from benchmarks.gpu_check import aborts, remedies, watched
 from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
 from benchmarks.lib.common import DEMO_CONFIG, BenchmarkError, EverstepRun, run_everstep
 from everstep.elastic.planning.own_loop.forecast import Forecast, forecast
@@ -86,11 +86,11 @@ def alone(session: Session) -> Iterator[Row]:
     gpu, speed = session.machine.cards[0], speed_of(run.steps[TIMED])
     yield measured("TFLOP/s", speed.tflops_per_gpu or 0.0)
     if speed.mfu is None:
-        yield needs(f"the peak FLOP/s of {gpu!r} to compute MFU")
+        yield needs(f"the peak FLOP/s of {gpu!r} to compute MFU", remedies.PEAK_FLOPS)
     else:
         yield promise(f"MFU of {gpu}, %", 0 < speed.mfu < 1, 100 * speed.mfu)
     if seen["idle"] is None:
-        yield needs("a profiler that can trace the GPU")
+        yield needs("a profiler that can trace the GPU", remedies.PROFILER)
     else:
         yield measured("GPU idle time while waiting for the host, %", 100 * seen["idle"])
 
@@ -106,12 +106,12 @@ def sharing_over_nccl(session: Session) -> Iterator[Row]:
     """Kill workers of a four-worker job over NCCL, on a machine with a single GPU."""
     machine = session.machine
     if len(machine.cards) > 1 or machine.nccl < SHARING_NCCL:
-        yield needs("a machine with a single GPU, and NCCL 2.30 or newer")
+        yield needs("a machine with a single GPU, and NCCL 2.30 or newer", remedies.SHARING)
         return
     try:
         aborts.connect_on_one_gpu(session)
     except BenchmarkError:
-        yield needs("an NCCL version that lets ranks share this GPU")
+        yield needs("an NCCL version that lets ranks share this GPU", "Use a newer NCCL.")
         return
     yield from _killed(session, "nccl", 2, "cluster.share_gpus=nccl")
 
@@ -121,14 +121,14 @@ def one_gpu_per_worker(session: Session) -> Iterator[Row]:
     TP1."""
     cards = len(session.machine.cards)
     if cards < 2:
-        return iter([needs("two GPUs")])
+        return iter([needs("two GPUs", remedies.MORE_GPUS)])
     return _killed(session, "cards", min(2, cards // 2))
 
 
 def interleaved(session: Session) -> Iterator[Row]:
     """Run two pipeline stages of two chunks each, with communication that overlaps computation."""
     if len(session.machine.cards) < 2:
-        yield needs("two GPUs")
+        yield needs("two GPUs", remedies.MORE_GPUS)
         return
     job = (*SMALL, NO_BURN_IN, "train.steps=4", "model.num_layers=4", "train.micro_batch_size=1")
     stages = ("parallel.pipeline=2", "parallel.virtual_pipeline=2", "cluster.devices_per_node=2")

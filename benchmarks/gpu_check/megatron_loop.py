@@ -10,6 +10,7 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.gpu_check import remedies
 from benchmarks.gpu_check.session import Row, Session, Verdict, measured, needs, promise
 from benchmarks.lib.common import EVERSTEP, BenchmarkError, command
 from benchmarks.lib.megatron_jobs import launchers
@@ -56,7 +57,7 @@ RARER_STATE = {
 def bfloat16(session: Session) -> Iterator[Row]:
     """Compare results, step time and memory with torchrun's, without failures and after a kill."""
     if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED)
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
         return
     report = _verify(session, "bfloat16", "")
     yield from _rows(report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
@@ -82,13 +83,13 @@ def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) ->
     machine = session.machine
     tensor = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
     if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED)
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
     elif len(machine.cards) < 2 * tensor:
-        yield needs("four GPUs")
+        yield needs("four GPUs", remedies.MORE_GPUS)
     elif fp8 and (machine.is_emulated or not machine.has_fp8):
-        yield needs("real GPUs with FP8, and Transformer Engine")
+        yield needs("real GPUs with FP8, and Transformer Engine", remedies.FP8)
     elif has_graphs and (machine.is_emulated or not launchers.has_engine()):
-        yield needs("real GPUs, and Transformer Engine")
+        yield needs("real GPUs, and Transformer Engine", remedies.ENGINE)
     else:
         flags = f"--hidden-dropout 0 --attention-dropout 0 --tensor-model-parallel-size {tensor}"
         flags += " --sequence-parallel" * launchers.has_engine()
@@ -116,7 +117,7 @@ def _memory_forecasts(report: Report) -> Iterator[Row]:
 def delayed_fp8(session: Session) -> Iterator[Row]:
     """Check that FP8's delayed scaling factors, which depend on earlier steps, survive a kill."""
     can_run = session.machine.has_fp8 and not session.machine.is_emulated
-    return _killed(session, "fp8", DELAYED_FP8, can_run, "a real GPU with FP8")
+    return _killed(session, "fp8", DELAYED_FP8, can_run, "a real GPU with FP8", remedies.FP8)
 
 
 def cuda_graphs(session: Session) -> Iterator[Row]:
@@ -125,19 +126,20 @@ def cuda_graphs(session: Session) -> Iterator[Row]:
     Graphs have their own kind of RNG state, and no other thread may disturb their capture.
     """
     can_run = launchers.has_engine() and not session.machine.is_emulated
-    return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU")
+    return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
 
 
 def rarer_state(session: Session, name: str) -> Iterator[Row]:
     """Check that a job of `RARER_STATE` survives a kill."""
-    can_run, needed = launchers.has_engine(), "a GPU"
+    can_run, needed, remedy = launchers.has_engine(), "a GPU", remedies.ENGINE
     if "FP8" in name:
         can_run = session.machine.has_fp8 and not session.machine.is_emulated
-        needed = "a real GPU with FP8"
+        needed, remedy = "a real GPU with FP8", remedies.FP8
     elif name == "Muon":
         needed = "a version of emerging-optimizers that this megatron-core accepts"
+        remedy = remedies.MUON
         can_run = can_run and launchers.has_megatron_training() and _has_muon()
-    return _killed(session, name.replace(" ", "-"), RARER_STATE[name], can_run, needed)
+    return _killed(session, name.replace(" ", "-"), RARER_STATE[name], can_run, needed, remedy)
 
 
 def _has_muon() -> bool:
@@ -145,11 +147,13 @@ def _has_muon() -> bool:
     return bool(muon.HAVE_EMERGING_OPTIMIZERS)
 
 
-def _killed(session: Session, name: str, flags: str, can_run: bool, gpu: str) -> Iterator[Row]:
+def _killed(
+    session: Session, name: str, flags: str, can_run: bool, gpu: str, remedy: str
+) -> Iterator[Row]:
     if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED)
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
     elif not can_run:
-        yield needs(f"{gpu}, and Transformer Engine")
+        yield needs(f"{gpu}, and Transformer Engine", remedy)
     else:
         yield from _rows(
             _verify(session, name, flags), Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE
@@ -162,7 +166,7 @@ def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
     for row in (row for row in report.rows if row.trial in trials):
         title, holds = TITLES[row.trial], row.result in (Result.SAME_BITS, Result.CLOSE)
         if (row.trial, row.result) == (Trial.IN_PLACE, Result.SKIPPED):
-            yield Row(title, Verdict.NOT_TRIED, row.details)
+            yield Row(title, Verdict.NOT_TRIED, row.details, remedies.IN_PLACE)
             continue
         found = row.result, None if holds else row.first_difference, row.details.partition("\n")[0]
         yield promise(f"{title}: trains as under torchrun", holds, "; ".join(filter(None, found)))

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from xml.etree import ElementTree
 
+from benchmarks.gpu_check import remedies
 from benchmarks.gpu_check.megatron_loop import LARGE
 from benchmarks.gpu_check.session import Row, Session, needs, promise
 from benchmarks.lib.common import read_lines
@@ -20,7 +21,7 @@ LOSS = "- {at_step: 3, phase: backward, target: {replica: 0, slot: 0}, kind: sig
 def domains(session: Session) -> Iterator[Row]:
     """Compare each GPU's NVLink domain with the cluster UUID and clique that nvidia-smi shows."""
     if session.machine.is_emulated:
-        yield needs("a real GPU")
+        yield needs("a real GPU", remedies.REAL_GPUS)
         return
     shown = subprocess.check_output(["nvidia-smi", "-q", "-x"], timeout=session.limit_seconds)
     theirs = {}
@@ -40,10 +41,10 @@ def domains(session: Session) -> Iterator[Row]:
 def spare_node(session: Session) -> Iterator[Row]:
     """Treat four GPUs as two nodes, and take a GPU from a TP2 job, with Userbuffers if possible."""
     if not launchers.has_megatron_training():
-        yield needs(launchers.NEEDED)
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
         return
     if len(session.machine.cards) < 4:
-        yield needs("four GPUs")
+        yield needs("four GPUs", remedies.MORE_GPUS)
         return
     folder, faults = session.folder / "spare-node", session.folder / "spare-node.yaml"
     faults.write_text(LOSS)
@@ -66,3 +67,5 @@ def spare_node(session: Session) -> Iterator[Row]:
     has_fabric = any(line["event"] == "nvlink_domain" for line in journal)
     holds = len(plans) == 2 and (gpus == ["node1/0", "node1/1"] or has_fabric)
     yield promise(what, holds, ", ".join(gpus))
+    if not overlaps:
+        yield needs("real GPUs and Transformer Engine for Userbuffers", remedies.ENGINE)

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.gpu_check import remedies
 from benchmarks.gpu_check.session import Row, Session, is_emulated, needs, promise
 from benchmarks.lib.common import DEMO_CONFIG
 from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give
@@ -62,10 +63,10 @@ def uneven(session: Session, *, fp8: bool, fast: bool = False, dropout: str = ""
     dropout, sequences are packed, and TP3 uses Transformer Engine's layers if they are installed.
     """
     if fp8 and session.machine.is_emulated:
-        yield needs("a real GPU")
+        yield needs("a real GPU", remedies.FP8)
         return
     if fp8 and not session.machine.has_fp8:
-        yield needs("Transformer Engine, and a GPU with FP8")
+        yield needs("Transformer Engine, and a GPU with FP8", remedies.FP8)
         return
     name = "fp8" if fp8 else "fast" if fast else dropout or "bfloat16"
     # This fills the cache. Otherwise each rank would start a process that measures the model.

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from statistics import median
 
+from benchmarks.gpu_check import remedies
 from benchmarks.gpu_check.jobs import LARGE, MEGABYTE, NO_BURN_IN, SMALL, grid
 from benchmarks.gpu_check.session import Row, Session, is_emulated, measured, needs, promise
 from benchmarks.lib.common import (
@@ -62,7 +63,7 @@ def profiled(session: Session) -> Iterator[Row]:
         yield promise("steps in the trace", len(steps) == 3, len(steps))
         kernels = sum(event.get("cat") == "kernel" for event in events)
         if is_emulated():
-            yield needs("a profiler that can trace the GPU")
+            yield needs("a profiler that can trace the GPU", remedies.PROFILER)
         else:
             yield promise("CUDA kernels in the trace", kernels > 0, kernels)
         yield measured("size of the trace, MB", trace.stat().st_size / MEGABYTE)

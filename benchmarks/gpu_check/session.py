@@ -16,6 +16,10 @@ from everstep.elastic.agent.spawn import ForkServer
 MOST_SECONDS = 180.0
 
 
+class OutOfTimeError(BenchmarkError):
+    """The time limit of all checks leaves no room for another program."""
+
+
 class Verdict(StrEnum):
     """The outcome of one row of a check."""
 
@@ -27,11 +31,12 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One result of a check."""
+    """One result of a check. A row has a `remedy` if, and only if, it was skipped."""
 
     what: str
     verdict: Verdict
     figure: float | str = ""
+    remedy: str = ""
 
 
 def promise(what: str, holds: bool, figure: float | str = "") -> Row:
@@ -44,9 +49,9 @@ def measured(what: str, figure: float) -> Row:
     return Row(what, Verdict.MEASURED, figure)
 
 
-def needs(what: str) -> Row:
-    """Return a row that names what this machine lacks for a check."""
-    return Row(f"needs {what}", Verdict.NOT_TRIED)
+def needs(what: str, remedy: str) -> Row:
+    """Return a row that names what this machine lacks for a check, and how to get it."""
+    return Row(f"needs {what}", Verdict.NOT_TRIED, remedy=remedy)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +95,7 @@ class Session:
         """Return the timeout of several programs together."""
         left = self.deadline - time.monotonic()
         if left < 10:
-            raise BenchmarkError("No time is left for this check. Increase --seconds.")
+            raise OutOfTimeError("No time is left for this check. Increase --seconds.")
         return min(left - 5, programs * MOST_SECONDS)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:

@@ -24,7 +24,7 @@ from everstep.trainer.launch import preflight
 SCRIPT = Path(__file__).with_name("pretrain.py")
 NVRX = ROOT / ".venv-conda/packages/nvrx"
 """An add-on of versions.mk. It is separate because Megatron imports NVRx if it can."""
-NEEDED = "megatron-core 0.19 or newer (and Python 3.12 or newer) for megatron.training"
+NEEDED = "megatron-core 0.19 or newer for megatron.training"
 MICROBATCHES = 4
 
 COMMON = """--bf16 --lr 0.0001 --lr-warmup-iters 2 --hidden-dropout 0.1 --attention-dropout 0.1
