@@ -13,7 +13,8 @@ from benchmarks.lib.common import BenchmarkError
 from benchmarks.lib.ranks import RankMain, run_forked
 from everstep.elastic.agent.spawn import ForkServer
 
-MOST_SECONDS = 180.0
+MOST_SECONDS, MOST_EMULATED_SECONDS = 180.0, 600.0
+"""The timeout of one program. Emulated GPUs may share two cores with each other and with tests."""
 
 
 class OutOfTimeError(BenchmarkError):
@@ -96,7 +97,8 @@ class Session:
         left = self.deadline - time.monotonic()
         if left < 10:
             raise OutOfTimeError("No time is left for this check. Increase --seconds.")
-        return min(left - 5, programs * MOST_SECONDS)
+        each = MOST_EMULATED_SECONDS if self.machine.is_emulated else MOST_SECONDS
+        return min(left - 5, programs * each)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
         """Run `main` like `benchmarks.lib.ranks.run_ranks`, with the logs in the directory
