@@ -4,7 +4,6 @@ import torch
 from dense import ADAM, cut, layout_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.ntp.layout.test_buckets import SHAPE, numbered, tensors
 from torch import Tensor
 
 from everstep.ntp.common.send_recv import Message
@@ -13,6 +12,7 @@ from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.ntp.uneven.sync.bundles import Bundle, Peers
 from everstep.trainer.own_loop.step.optim import Optimizer
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from tests.unit.ntp.uneven.layout.test_buckets import SHAPE, numbered, tensors
 
 CPU = torch.device("cpu")
 

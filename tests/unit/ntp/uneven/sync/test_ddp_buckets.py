@@ -6,13 +6,13 @@ import torch
 from dense import cut
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.unit.ntp.layout.test_buckets import numbered, replicas, tensors, within
 from torch import nn
 
 from everstep.ntp.layout.optimizer_shards import OptimizerShard
 from everstep.ntp.uneven.layout.buckets import part_elements, plan_buckets
 from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.ntp.uneven.sync.ddp import DdpBucket
+from tests.unit.ntp.uneven.layout.test_buckets import numbered, replicas, tensors, within
 
 CPU = torch.device("cpu")
 
