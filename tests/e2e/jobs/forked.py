@@ -23,6 +23,8 @@ from pathlib import Path
 from unittest.mock import patch
 
 from everstep.elastic.agent import fork_server, spawn
+from everstep.elastic.allocation import torchrun
+from everstep.elastic.allocation.torchrun import CommandLine, parse_command_line
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
 from everstep.trainer.inspection.model import reply
@@ -63,15 +65,61 @@ def run_everstep(
 
     `patches` are called before the launcher is forked, so what they change holds in all workers.
     """
-    here = (dict(os.environ), str(Path.cwd()), patches)
-    process = server().start(_run, log.with_suffix(".runner"), list(arguments), str(log), *here)
-    try:
-        ended: tuple[int, tuple[str, ...]] = process.connection.recv()
-        return ended
-    finally:
-        process.kill()
-        process.join()
-        process.connection.close()
+    with contextlib.closing(
+        Command(arguments, log, log.with_suffix(".runner"), patches)
+    ) as command:
+        return command.wait(), command.left_running
+
+
+class Command:
+    """``everstep ARGUMENTS`` in the background, with some of the methods of `subprocess.Popen`.
+
+    Its parent is a runner, which calls the `patches` and writes its own errors to `runner_log`.
+    """
+
+    def __init__(
+        self,
+        arguments: Sequence[str],
+        log: Path,
+        runner_log: Path,
+        patches: Sequence[Callable[[], None]],
+    ) -> None:
+        here = (dict(os.environ), str(Path.cwd()), patches)
+        self._runner = server().start(_run, runner_log, list(arguments), str(log), *here)
+        self.returncode: int | None = None
+        self.left_running: tuple[str, ...] = ()
+        try:
+            self.pid: int = self._runner.connection.recv()
+        except EOFError:
+            self.close()
+            raise AssertionError(f"everstep was not started:\n{runner_log.read_text()}") from None
+
+    def poll(self, timeout: float | None = 0) -> int | None:
+        if self.returncode is None and self._runner.connection.poll(timeout):
+            self.returncode, self.left_running = self._runner.connection.recv()
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        code = self.poll(timeout)
+        assert code is not None, f"everstep did not exit within {timeout} s"
+        return code
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def processes(self) -> list[int]:
+        """The command's process and all that it has started, including orphans."""
+        return list(descendants(self._runner.pid))
+
+    def close(self) -> None:
+        """Kill whatever is left of the command."""
+        for pid in self.processes():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self._runner.kill()
+        self._runner.join()
+        self._runner.connection.close()
 
 
 def _run(
@@ -89,20 +137,27 @@ def _run(
     for each in patches:
         each()
     adopt_orphans()
-    _, status = os.waitpid(start(arguments, Path(log)), 0)
+    launcher = start(arguments, Path(log))
+    connection.send(launcher)
+    _, status = os.waitpid(launcher, 0)
     connection.send((os.waitstatus_to_exitcode(status), left_over()))
+    # The orphans can be found only while this process lives.
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.wait()
 
 
 def start(arguments: list[str], log: Path) -> int:
     """Fork ``everstep ARGUMENTS``, which ends with this process; returns its process id."""
+    output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     parent, launcher = os.getpid(), os.fork()
     if launcher:
+        os.close(output)
         return launcher
     end_with(parent)
     for number in fork_server.MANAGERS_SIGNALS:
         signal.signal(number, signal.SIG_DFL)
     os.setsid()
-    output = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(output, 1)
     os.dup2(output, 2)
     control, theirs = socket.socketpair()
@@ -115,6 +170,7 @@ def start(arguments: list[str], log: Path) -> int:
     theirs.close()
 
     in_subprocess._ask = reply_without_gpus
+    torchrun.parse_command_line = _parse_in_this_process
     begin = spawn.ForkServer.__init__
 
     def adopt(self: spawn.ForkServer, preload: tuple[str, ...], log: Path) -> None:
@@ -144,6 +200,14 @@ def reply_without_gpus(function: str, question: bytes, *_: str) -> bytes:
     """What `apart` asks a new process for, from this one, which has the imports."""
     with patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""):
         return reply(function, question)
+
+
+def _parse_in_this_process(words: Sequence[str], own: Mapping[str, bool]) -> CommandLine:
+    """Parse torchrun's options without importing torch again. Errors take the product's path."""
+    from everstep.elastic.allocation.torchrun_parser import parse
+
+    line = CommandLine(**parse(words, own))
+    return parse_command_line(words, own) if line.error else line
 
 
 def descendants(pid: int) -> Iterator[int]:

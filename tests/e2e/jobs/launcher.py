@@ -1,7 +1,8 @@
 """Runs the real command in its own session, and tracks every process that it starts.
 
 Each launch has a unique environment variable, which all its descendants inherit. A process that
-still has the variable after the launcher has exited is a leak.
+still has the variable after the launcher has exited is a leak. `launch_forked` saves the time of
+the imports, for tests that start several nodes.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import select
 import signal
 import subprocess
 import sys
+import tempfile
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -24,7 +26,7 @@ from typing import IO, Any
 import yaml
 
 from everstep.elastic.linux.system_calls import pidfd_open
-from tests.e2e.jobs.forked import run_everstep
+from tests.e2e.jobs.forked import Command, run_everstep
 from tests.emulator.environment import GPUS
 
 IN_MODIFY, IN_MOVED_TO, IN_CREATE = 0x2, 0x80, 0x100
@@ -81,23 +83,20 @@ SHORT_QUARANTINE = ("health.quarantine_seconds=0.01", "health.quarantine_max_sec
 
 @dataclass(frozen=True, slots=True)
 class Launch:
-    """A launcher that runs, and the token its descendants carry."""
+    """A launcher that runs, and the token that its descendants carry unless it was forked."""
 
-    process: subprocess.Popen[str]
-    token: str
-
-    @property
-    def output(self) -> IO[str]:
-        """Its standard output, line by line."""
-        assert self.process.stdout is not None
-        return self.process.stdout
+    process: subprocess.Popen[str] | Command
+    output: IO[str]
+    token: str = ""
 
     def descendants(self) -> list[int]:
-        """Process ids of everybody that carries the token, without the launcher itself."""
-        return [pid for pid in carriers(self.token) if pid != self.process.pid]
+        """The ids of its processes, without the launcher itself."""
+        process = self.process
+        found = process.processes() if isinstance(process, Command) else carriers(self.token)
+        return [pid for pid in found if pid != process.pid]
 
     def left_over(self) -> tuple[str, ...]:
-        """Whoever carries the token now that all is over, as told by the kernel."""
+        """Its processes that remain now that all is over, as told by the kernel."""
         return tuple(map(_describe, self.descendants()))
 
     def worker(self, node: int, index: int) -> int:
@@ -147,7 +146,8 @@ def launch(arguments: Sequence[str], program: Sequence[str] = (str(EVERSTEP),)) 
         env={**os.environ, TOKEN: token},
         start_new_session=True,
     )
-    started = Launch(process, token)
+    assert process.stdout is not None
+    started = Launch(process, process.stdout, token)
     try:
         yield started
     finally:
@@ -156,6 +156,25 @@ def launch(arguments: Sequence[str], program: Sequence[str] = (str(EVERSTEP),)) 
                 os.kill(pid, signal.SIGKILL)
         process.wait()
         started.output.close()
+
+
+@contextlib.contextmanager
+def launch_forked(
+    arguments: Sequence[str], log: Path | None = None, patches: Sequence[Callable[[], None]] = ()
+) -> Iterator[Launch]:
+    """Like `launch`, but with the imports done, and with `patches` as in `run_everstep`.
+
+    Output that would fill a pipe can go to the file `log` instead.
+    """
+    reading, writing = os.pipe()
+    with os.fdopen(reading) as output, tempfile.TemporaryDirectory() as folder:
+        pipe = Path(f"/proc/{os.getpid()}/fd/{writing}")
+        try:
+            command = Command(arguments, log or pipe, Path(folder, "runner.log"), patches)
+        finally:
+            os.close(writing)
+        with contextlib.closing(command):
+            yield Launch(command, output)
 
 
 def wait_for_file(path: Path) -> None:

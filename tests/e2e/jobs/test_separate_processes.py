@@ -15,7 +15,14 @@ import yaml
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from tests.e2e.jobs.launcher import ONE_PIECE, SMALL_JOB, Run, launch, wait_until_gone
+from tests.e2e.jobs.launcher import (
+    ONE_PIECE,
+    SMALL_JOB,
+    Run,
+    launch,
+    launch_forked,
+    wait_until_gone,
+)
 
 TWO_NODES = (
     *ONE_PIECE,
@@ -54,15 +61,15 @@ def test_parts_wait_for_each_other_and_stay_if_they_are_to(
     short = (*ONE_PIECE, "train.steps=3")
     agent = part(tmp_path, etcd, short, "agent", "--node", "auto", "--linger")
     with (
-        launch(agent) as node,
-        launch(part(tmp_path, etcd, short, "controller", "--linger")) as own,
+        launch_forked(agent) as node,
+        launch_forked(part(tmp_path, etcd, short, "controller", "--linger")) as own,
     ):
         node.wait_for_line("Still waiting for etcd")
         asyncio.run(etcd.start())
         for each in (node, own):
             each.wait_for_line("stays until SIGTERM")
         # They hold nothing any more, so the job can be started anew.
-        with launch(part(tmp_path, etcd, short, "stop")) as stopping:
+        with launch_forked(part(tmp_path, etcd, short, "stop")) as stopping:
             assert "The name chaos is free" in stopping.output.read()
         for each in (node, own):
             os.kill(each.process.pid, signal.SIGTERM)
@@ -81,15 +88,15 @@ def test_of_two_agents_for_a_node_the_newer_one_serves_it(
         return part(tmp_path, etcd, TWO_NODES, "agent", "--node", str(node))
 
     with ExitStack() as held:
-        own = held.enter_context(launch(part(tmp_path, etcd, TWO_NODES, "controller")))
-        held.enter_context(launch(agent(0)))
-        old = held.enter_context(launch(agent(1)))
+        own = held.enter_context(launch_forked(part(tmp_path, etcd, TWO_NODES, "controller")))
+        held.enter_context(launch_forked(agent(0)))
+        old = held.enter_context(launch_forked(agent(1)))
         own.wait_for_lines(steps, 5)
         worker = old.writer("node1-0.")
         # It is cut off, as its pod's host would be: the agent does nothing, its workers hang.
         for pid in (old.process.pid, worker):
             os.kill(pid, signal.SIGSTOP)
-        new = held.enter_context(launch(agent(1)))
+        new = held.enter_context(launch_forked(agent(1)))
         journal = tmp_path / "run" / "journal.jsonl"
         own.wait_for(journal, lambda: journal.read_text().count('"event":"running"') >= 3)
         assert new.writer("node1-0.") != worker
@@ -110,15 +117,15 @@ def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: P
         return [each["degrees"] for each in entries if each["event"] == "plan"]
 
     with ExitStack() as held:
-        own = held.enter_context(launch(part(tmp_path, etcd, TWO_NODES, "controller")))
+        own = held.enter_context(launch_forked(part(tmp_path, etcd, TWO_NODES, "controller")))
         for node in range(2):
             agent = part(tmp_path, etcd, TWO_NODES, "agent", "--node", str(node))
-            held.enter_context(launch(agent))
+            held.enter_context(launch_forked(agent))
         own.wait_for_lines(tmp_path / "run" / "steps.jsonl", 5)
         requests = ((), "drain node1", [[1]]), (("--undo",), "return node1 to service", [[1], [1]])
         for undo, request, expected in requests:
             command = part(tmp_path, etcd, TWO_NODES, "drain", "1", *undo)
-            with launch(command) as asked:
+            with launch_forked(command) as asked:
                 assert f"Asked job chaos to {request}" in asked.output.read()
             own.wait_for(journal, lambda expected=expected: degrees()[-1] == expected)
         assert degrees() == [[[1], [1]], [[1]], [[1], [1]]]
@@ -128,6 +135,7 @@ def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: P
 def test_sigterm_to_all_processes_on_all_hosts_saves_the_job(
     tmp_path: Path, etcd: PrivateEtcd
 ) -> None:
+    """These are new interpreters, since `make test-vendor` checks their imports with this test."""
     asyncio.run(etcd.start())
     commands = ("controller",), ("agent", "--node", "0"), ("agent", "--node", "1")
     with ExitStack() as held:

@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.lib.linked_nodes import LinkedNodes
 from everstep.elastic.snapshots.files import newest_on_disk
-from tests.e2e.jobs.launcher import launch
+from tests.e2e.jobs.launcher import launch, launch_forked
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.e2e.torchrun.test_torchrun import lose
 from tests.emulator.environment import variables
@@ -36,7 +36,7 @@ def environment(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
 
 
-def start(job, node, nodes=3, flags="", master="127.0.0.1"):
+def start(job, node, nodes=3, flags="", master="127.0.0.1", is_forked=True):
     """A node of a job with two ranks. Its output would fill a pipe, and goes to a file."""
     spares = f"cluster.spare_devices={nodes - 2}"
     # The held rank must not count as hung before the test has acted.
@@ -47,7 +47,10 @@ def start(job, node, nodes=3, flags="", master="127.0.0.1"):
         f"--master-addr {master} {settings} --run-dir {job.run_dir} {SCRIPT} "
         f"{' '.join(FLAGS)} {flags}"
     )
-    shell = ("sh", "-c", 'exec "$@" >"$0" 2>&1', str(job.folder / f"node{node}.out"))
+    log = job.folder / f"node{node}.out"
+    if is_forked:
+        return launch_forked(line.split(), log)
+    shell = ("sh", "-c", 'exec "$@" >"$0" 2>&1', str(log))
     return launch(line.split(), (*shell, sys.executable, "-m", "everstep"))
 
 
@@ -61,7 +64,11 @@ def test_a_job_with_two_networks_says_once_what_a_lost_node_costs(
     job = Job(tmp_path)
     with ExitStack() as held:
         nodes = LinkedNodes(held, eth0=0, ib0=0)
-        starts = [start(job, node, 2, "--train-iters 12", "10.1.0.1") for node in range(2)]
+        # A fork would be in the namespace of its fork server.
+        starts = [
+            start(job, node, 2, "--train-iters 12", "10.1.0.1", is_forked=False)
+            for node in range(2)
+        ]
         hosts = [nodes.on(0, partial(held.enter_context, it)) for it in starts]
         assert [host.process.wait(SECONDS) for host in hosts] == [0, 0], job.logs()
     output = (tmp_path / "node0.out").read_text()
