@@ -16,15 +16,19 @@ from tests.e2e.scripts.command import run_script
 from tests.emulator import reports
 from tests.emulator.environment import MOST_GPUS, variables
 from tests.gpu.stock_megatron import results
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, connections
 
+# Its large matmuls would take a minute of a CPU.
+NO_BURN_IN = "health.burn_in='off'"
 SETTINGS = (
-    # Its large matmuls would take a minute of a CPU.
-    "health.burn_in='off'",
+    NO_BURN_IN,
     "health.quarantine_seconds=0.1",
     "health.lease_seconds=30",
     "health.leader_lease_seconds=30",
 )
+TINY = (SMALL, TUNED, LOCAL_LAYERS, "--num-layers 1 --global-batch-size 4 --eval-iters 0")
+"""The flags for tests of the control plane, to which the model does not matter."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +70,7 @@ def run_job(
     transformer_engine=False,
     patches=(),
     options="--loop megatron",
+    burn_in=False,
 ):
     """Run a job with `gpus` on each node, `spares` among them all, in `folder`.
 
@@ -78,6 +83,8 @@ def run_job(
     (folder / "processes").unlink(missing_ok=True)
     (reported := folder / "reports.jsonl").unlink(missing_ok=True)
     settings = (*SETTINGS, f"cluster.spare_devices={spares}", *settings)
+    if burn_in:
+        settings = [each for each in settings if each != NO_BURN_IN]
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
     environment = variables(MOST_GPUS, transformer_engine=transformer_engine)
     environment |= {reports.VARIABLE: str(reported), **connections(*flags)}
