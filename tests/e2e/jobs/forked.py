@@ -45,7 +45,10 @@ def _server(is_emulated: bool, has_engine: bool, has_bridge: bool) -> spawn.Fork
     preload = ("everstep.trainer.own_loop.step.preload", "everstep.trainer.launch.local", __name__)
     preload += ("everstep.trainer.own_loop.step.script_preload",)
     if is_emulated and find_spec("megatron.training"):
-        preload += ("everstep.trainer.megatron_loop.preload", "tests.gpu.stock_megatron.help_texts")
+        preload += (
+            "everstep.trainer.megatron_loop.preload",
+            "tests.gpu.stock_megatron.before_fork",
+        )
         preload += ("torch._dynamo", "torch.distributed.checkpoint")
     if is_emulated:
         # Ranks that run a function of a test would each take a second to import the last two.

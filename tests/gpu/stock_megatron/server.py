@@ -27,7 +27,7 @@ def serve(connection):
     prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     prctl(PR_SET_CHILD_SUBREAPER, 1)
     prepare()
-    import_module("tests.gpu.stock_megatron.help_texts")
+    import_module("tests.gpu.stock_megatron.before_fork")
     import_module("tests.emulator.torch_python").forget_initialization()
     gc.freeze()
     # A rank prints the stacks of its threads for this signal, and then dies of it.
