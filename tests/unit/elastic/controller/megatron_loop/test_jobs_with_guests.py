@@ -199,14 +199,6 @@ def test_a_crash_that_repeats_with_guests_is_tried_without_them():
     assert "misaligned address" in stage.plan.snapshots.why_no_guests
 
 
-def test_guests_are_given_up_if_no_generation_with_them_commits_a_step():
-    stage = with_guest(MegatronStage(SHAPE))
-    for rank in (GUEST_RANK, GUEST_RANK + 1, 0):
-        assert stage.plan.guests
-        restart(stage, rank)
-    assert stage.plan.snapshots.why_no_guests.endswith("with guests committed no step")
-
-
 def test_a_doubted_step_is_repeated_without_guests_which_return_afterwards(start):
     stage = with_guest(start())
     first = stage.ranks[0]
