@@ -121,7 +121,7 @@ $(WHEELS)/unpacked:
 # expire. With more, jobs would miss their deadlines on two cores. The short suites come last, so
 # that both cores are busy until the end.
 SUITES := test-megatron-loop test-kubernetes test-own-loop test-slurm test-rest test-engine \
-	test-gpu-check test-oldest-megatron test-vendor test-installed check-workflows
+	test-gpu-check test-oldest-megatron test-installed check-workflows
 # These have no deadlines, or mostly wait, so they run beside the others.
 BACKGROUND_SUITES := test-planted-bugs test-services
 test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
@@ -205,13 +205,6 @@ test-slurm: slurm-test
 test-planted-bugs: $(STAMP)
 	nice $(PYTEST) tests/simulated/planted_bugs
 
-# A job whose two nodes talk through etcd, with the old packages of a vendor's container.
-TWO_NODE_TEST := tests/e2e/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
-test-vendor: $(STAMP)
-	$(if $(filter 3.11 3.12,$(shell $(BIN)/python -c '$(SAY_VERSION)')), \
-		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
-		@echo "Skipped, because the oldest packages have no wheels for this Python.")
-
 # One check of Megatron's loop, which must not be skipped.
 test-gpu-check:
 	$(MAKE) gpu-check CPU=1 CHECK_FLAGS='--only "hangs, NCCL error"'
@@ -228,7 +221,8 @@ test-rest: setup-all
 
 # The suites of `make test-all` in .venv-conda.
 
-test-megatron-loop: conda-setup
+# Its jobs on several nodes take etcd from .venv.
+test-megatron-loop: $(STAMP) conda-setup
 	$(call conda-pytest) tests/gpu/megatron_loop $(MEGATRON_RECOVERY_TESTS:%=--ignore %)
 
 # The emulator's kernels and the runs of stock Megatron, and the other tests that need its scripts.

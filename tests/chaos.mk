@@ -20,27 +20,28 @@ operations.files := hangs_* naming_the_gpu reruns_* *spikes bad_data skipped_bat
 files-of = $(foreach area,$(1),$(wildcard $($(area).files:%=tests/gpu/megatron_loop/test_%.py)))
 LONG_RUN := tests/gpu/megatron_loop/long_run
 
-$(MEGATRON_AREAS:%=chaos-%): chaos-%: conda-setup $(CONDA)/packages/loaders
+$(MEGATRON_AREAS:%=chaos-%): chaos-%: $(STAMP) conda-setup $(CONDA)/packages/loaders
 	$(call conda-pytest) -m chaos $(call files-of,$*)
 
 # Bridge, data loaders and unusual scripts, and any new file that no area names.
-chaos-scripts: conda-setup $(CONDA)/packages/loaders
+chaos-scripts: $(STAMP) conda-setup $(CONDA)/packages/loaders
 	$(call conda-pytest) -m chaos tests/gpu/megatron_loop \
 		$(addprefix --ignore ,$(LONG_RUN) $(call files-of,$(MEGATRON_AREAS)))
 
-chaos-long-run: conda-setup
+chaos-long-run: $(STAMP) conda-setup
 	$(call conda-pytest) -m chaos $(LONG_RUN)
 
 # Both loops.
 
 chaos-versions: setup-all conda-setup
-	@$(PYTHON) -m tests.suites test-add-ons test-newest-versions test-vendor-all test-s3
+	@$(PYTHON) -m tests.suites test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
 
 chaos-gpu-check:
 	$(MAKE) gpu-check CPU=1
 
+# Some of these continue the job that CI's tests begin.
 chaos-kubernetes: setup-all
-	$(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/kubernetes
+	$(call path,$(MEGATRON)) $(PYTEST) -m 'chaos or not chaos' tests/e2e/kubernetes
 
 chaos-simulation: $(STAMP)
 	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
@@ -76,11 +77,11 @@ chaos-rest: setup-all
 
 # The suites of chaos-versions.
 
-.PHONY: test-add-ons test-newest-versions test-vendor-all test-s3
+.PHONY: test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
 
 test-add-ons: conda-setup $(CONDA)/packages/nvrx
 	$(call conda-pytest,$(OLDEST)) -m chaos tests/gpu/megatron_loop/test_any_version.py
-	$(call conda-pytest,$(MUON)) -m 'chaos or not chaos' $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
+	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
 		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py)
 
@@ -90,14 +91,21 @@ test-newest-versions: conda-setup
 		tests/e2e/scripts/test_megatron_lm.py tests/integration/gloo/test_models.py tests/integration/gloo/test_models_beside_megatron.py
 	$(call conda-pytest) $(addprefix tests/unit/,ntp/uneven/sync ntp/uneven/model/test_rotary.py trainer/own_loop/step/test_optim.py)
 
+# A job whose two nodes talk through etcd, with the old packages of a vendor's container.
+TWO_NODE_TEST := tests/e2e/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
+test-vendor: $(STAMP)
+	$(if $(filter 3.11 3.12,$(shell $(BIN)/python -c '$(SAY_VERSION)')), \
+		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
+		@echo "Skipped, because the oldest packages have no wheels for this Python.")
+
 # The test that is left out needs a click that captures standard error separately.
 test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 	$(call vendor-pytest) -m 'chaos or not chaos' $(TWO_NODE_TEST) tests/integration/store/test_conformance.py
 	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
 	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
-		tests/gpu/cuda/test_jobs_on_gpus.py::test_a_job_that_lost_all_copies_of_a_shard_rolls_back_to_a_checkpoint \
 		tests/gpu/megatron_loop/test_on_several_hosts.py
+	$(call vendor-pytest,triton) -m chaos -k rolls_back tests/gpu/cuda/test_jobs_on_gpus.py
 
 WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
 test-s3: $(WEED) $(VENV)/packages/s3fs

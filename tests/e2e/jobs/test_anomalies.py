@@ -67,10 +67,7 @@ LAYOUTS = {
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize(
-    "layout",
-    ["uneven", *(name for name in ("full", "stages"))],
-)
+@pytest.mark.parametrize("layout", ["uneven", "full", "stages"])
 def test_a_wrong_device_is_found_in_the_same_step(layout: str, tmp_path: Path, calm: Run) -> None:
     before, shape, once, always, erred, guilty = LAYOUTS[layout]
     faults = [*before, wrong(4, once), wrong(8, always, persistent=True)]

@@ -12,6 +12,8 @@ import pytest
 from everstep.trainer.views.compare import compare_runs
 from tests.e2e.jobs.launcher import Run, run_job
 
+pytestmark = pytest.mark.chaos
+
 EVERY, STEPS = 4, 16
 SMALL = (
     "cluster.nodes=1",
@@ -58,7 +60,6 @@ def check_found(run: Run, step: int, replica: int, slot: int) -> None:
     assert run.summary["failures"] == []
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     "state",
     [
@@ -83,13 +84,11 @@ def test_a_wrong_sum_of_gradients_is_never_applied(tmp_path: Path, clean: Run) -
     assert compare_runs(run.directory, clean.directory, 0.0).equal
 
 
-@pytest.mark.chaos
 def test_two_replicas_settle_it_where_it_happens_at_rest(tmp_path: Path) -> None:
     run = run_job(tmp_path / "job", [flip(2 * EVERY, 1, 1)], TWO_REPLICAS)
     check_found(run, 2 * EVERY, 1, 1)
 
 
-@pytest.mark.chaos
 def test_a_tie_rolls_back_to_a_checkpoint_of_before(tmp_path: Path) -> None:
     tied = [*TWO_REPLICAS, "checkpoint.every_steps=2", "checkpoint.keep=5"]
     run = run_job(tmp_path / "job", [flip(EVERY + 1, 1, 1)], tied)
@@ -101,7 +100,6 @@ def test_a_tie_rolls_back_to_a_checkpoint_of_before(tmp_path: Path) -> None:
     assert restore["step"] < EVERY
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_the_right_device_is_found_whatever_flips(seed: int, tmp_path: Path, clean: Run) -> None:
     rng = random.Random(seed)

@@ -10,6 +10,8 @@ from everstep.elastic.checkpoint.manifest import PLAIN_FORMAT
 from tests.e2e.jobs.checks import check_comparison, check_like_calm
 from tests.e2e.jobs.launcher import ONE_PIECE, SHORT_QUARANTINE, run_job, shape
 
+pytestmark = pytest.mark.chaos
+
 MODEL = {"num_layers": 2, "hidden_size": 16, "num_attention_heads": 4, "num_query_groups": 2}
 MODEL |= {"num_moe_experts": 6, "moe_ffn_hidden_size": 8}
 TRAIN = ("train.seq_length=13", "train.learning_rate=0.01", "train.decay_steps=40")
@@ -34,7 +36,6 @@ def calm(tmp_path_factory):
     return run
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     "parallel",
     [
@@ -58,7 +59,6 @@ def test_a_kill_in_each_phase_of_a_ep_group_changes_nothing(tmp_path, calm, para
     assert later[-1]["moved_elements"] > 0
 
 
-@pytest.mark.chaos
 def test_a_healthy_ep_group_keeps_its_gradients_and_its_groups(tmp_path, calm):
     # Both must hear of the failure before gradient sync, and with NCCL neither waits for the other.
     slow = [fault(3, "forward", replica, kind="slow", args={"seconds": 2.0}) for replica in (0, 1)]
@@ -71,7 +71,6 @@ def test_a_healthy_ep_group_keeps_its_gradients_and_its_groups(tmp_path, calm):
         assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-9)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(("lost", "dtype"), [(1, "bfloat16"), (2, "float64")])
 def test_the_mirror_of_a_ep_group_has_the_bits_of_an_owner_that_dies_after_the_vote(
     tmp_path, lost, dtype
@@ -87,7 +86,6 @@ def test_the_mirror_of_a_ep_group_has_the_bits_of_an_owner_that_dies_after_the_v
         assert [s["weights_digest"] for s in run.steps] == [s["weights_digest"] for s in calm.steps]
 
 
-@pytest.mark.chaos
 def test_a_ep_group_that_loses_owner_and_mirror_rolls_back_to_a_checkpoint(tmp_path, calm):
     node = {"at_step": 12, "phase": "backward", "target": {"node": 0}, "kind": "sigkill"}
     job = [*JOB, *shape(nodes=2, replicas=4, expert=4), "checkpoint.every_steps=5"]
@@ -110,7 +108,6 @@ def test_a_checkpoint_of_whole_experts_goes_on_in_a_ep_group_and_back(tmp_path, 
     check_comparison(whole.directory, calm.directory, 1e-9)
 
 
-@pytest.mark.chaos
 def test_deepseek_v3_in_a_ep_group_loses_two_workers_and_goes_on_at_another_layout(tmp_path):
     job = [f"model={json.dumps(FAMILIES['deepseek_v3'])}", *TRAIN, "train.steps=20"]
     calm = run_job(tmp_path / "calm", overrides=[*job, *ONE_PIECE])
@@ -128,7 +125,6 @@ def test_deepseek_v3_in_a_ep_group_loses_two_workers_and_goes_on_at_another_layo
     check_comparison(again.directory, calm.directory, 1e-9)
 
 
-@pytest.mark.chaos
 def test_a_wrong_device_is_found_by_another_ep_group(tmp_path, calm):
     once = fault(4, None, 1, kind="nan_loss")
     always = fault(8, None, 2, kind="nan_loss", args={"persistent": True})
@@ -139,7 +135,6 @@ def test_a_wrong_device_is_found_by_another_ep_group(tmp_path, calm):
     check_comparison(run.directory, calm.directory, 1e-9)
 
 
-@pytest.mark.chaos
 def test_a_worker_that_hangs_in_a_ep_group_is_named_and_fenced(tmp_path, calm):
     stuck = fault(4, "dispatch", 2, kind="stuck")
     job = [*JOB, *shape(replicas=4, expert=2, context=2), "health.progress_floor_seconds=3"]

@@ -13,12 +13,14 @@ import yaml
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import SMALL_JOB, Run, launch
 
+pytestmark = pytest.mark.chaos
+
 
 @pytest.mark.parametrize(
     ("kind", "log"),
     [
         ("memory", "fork_server.log"),
-        pytest.param("etcd", "fork_server1", marks=pytest.mark.chaos),
+        ("etcd", "fork_server1"),
     ],
 )
 def test_a_killed_fork_server_costs_nobody_a_step(

@@ -105,6 +105,7 @@ def test_a_job_that_diverged_halts_with_the_reason(tmp_path: Path) -> None:
     assert "updates in a row" in run.output and "train.max_skipped_updates" in run.output
 
 
+@pytest.mark.chaos
 def test_workers_die_with_a_killed_launcher(config: Path, tmp_path: Path) -> None:
     warn_unless_isolated(tmp_path)
     shared_memory = tmp_path / "shm"
@@ -141,6 +142,7 @@ def test_what_cannot_work_is_refused_before_anything_starts(
     assert not target.exists()
 
 
+@pytest.mark.chaos
 def test_a_finished_run_is_never_written_over(
     config: Path, tmp_path: Path, calm_run: Callable[[str], Run]
 ) -> None:

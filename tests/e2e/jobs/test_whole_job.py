@@ -118,7 +118,7 @@ def check_whole(run: Run) -> None:
     assert run.summary["committed_steps"] == len(run.steps)
 
 
-@pytest.mark.parametrize("seed", [0, *(seed for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", range(10))
 def test_killed_at_a_random_moment_it_ends_as_if_left_alone(
     tmp_path: Path, calm: Run, seed: int
 ) -> None:

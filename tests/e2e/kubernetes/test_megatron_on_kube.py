@@ -87,6 +87,7 @@ def test_a_deleted_pod_is_replaced(job):
     assert not job.status().failures
 
 
+@pytest.mark.chaos
 def test_the_pod_of_a_drained_node_moves_to_another(job):
     node = job.node_of("run1-agent-1")
     job.run("kubectl drain", node, "--delete-emptydir-data", TIMEOUT)
@@ -119,6 +120,7 @@ def test_the_panels_agree_with_the_status(job, tmp_path):
         assert check_panels(prometheus, job.printed_status, WAIT_SECONDS)["Step"] > 0
 
 
+@pytest.mark.chaos
 def test_an_upgrade_changes_the_learning_rate_in_the_same_pods(job):
     pods = job.kubelet.containers("run1-agent")
     assert learning_rates(job)[-1] == 3e-3
@@ -129,6 +131,7 @@ def test_an_upgrade_changes_the_learning_rate_in_the_same_pods(job):
     assert job.kubelet.containers("run1-agent") == pods
 
 
+@pytest.mark.chaos
 def test_a_new_install_continues_after_the_last_step_before_the_uninstall(job):
     job.run("helm uninstall run1")
     job.wait_until(lambda: not job.kubelet.containers(PODS))

@@ -24,6 +24,7 @@ def run_like_one_process(tmp_path, script, both, layout, fault):
     return run
 
 
+@pytest.mark.chaos
 def test_the_example_with_stages_a_ramp_and_a_kill_is_one_process(tmp_path):
     # In the first steps a replica has no sample.
     ramp = '[{"samples":1,"steps":2},{"samples":5,"steps":3}]'

@@ -130,6 +130,7 @@ def test_a_job_through_drain_lost_nodes_requeue_and_time_limit(slurm, tmp_path):
     job.check_like_calm()
 
 
+@pytest.mark.chaos
 def test_without_the_variable_a_reset_connection_kills_the_step_and_the_job_is_requeued(
     slurm, tmp_path
 ):

@@ -219,6 +219,7 @@ def test_an_export_has_our_logits_in_transformers_5(exports, name, steps):
     assert read_exports.logits_error(exports(name, steps)) < 1e-5
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("steps", STEPS)
 def test_all_exports_have_our_logits_in_transformers_4(exports, steps):
     if not TRANSFORMERS_4.exists() and not os.environ.get("CI"):

@@ -8,15 +8,15 @@ from tests.gpu.megatron_loop.guests import SETTINGS, check_like_stock, degrees
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
+pytestmark = pytest.mark.chaos
+
 OPTIONS = {"script": Path(__file__).with_name("pretrain_masked.py"), "transformer_engine": True}
 BERT = f"{SMALL} --train-iters 5 --attention-backend unfused --no-persist-layer-norm"
 T5 = f"{BERT} --decoder-seq-length 8 --calculate-per-token-loss"
 # Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
 EXACT = "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3"
-chaos = pytest.mark.chaos
 
 
-@chaos
 @pytest.mark.parametrize(
     ("flags", "tokens"),
     [
@@ -32,9 +32,7 @@ def test_a_spare_takes_a_lost_rank(stock, tmp_path, flags, tokens):
     assert {line["tokens"] for line in job.run.steps} == {8 * tokens}
 
 
-@pytest.mark.parametrize(
-    "flags", [pytest.param(BERT, id="BERT"), pytest.param(T5, id="T5", marks=chaos)]
-)
+@pytest.mark.parametrize("flags", [pytest.param(BERT, id="BERT"), pytest.param(T5, id="T5")])
 def test_fewer_replicas_follow_a_growing_batch(stock, tmp_path, flags):
     """Two replicas share 3 microbatches and then 9, so one of them pads each step."""
     flags = flags.replace("--global-batch-size 8", "--step-batch-size-schedule 0:6,280:18"), EXACT
@@ -46,7 +44,6 @@ def test_fewer_replicas_follow_a_growing_batch(stock, tmp_path, flags):
     check_like_stock(job, reference)
 
 
-@chaos
 @pytest.mark.parametrize("flags", [BERT, T5], ids=["BERT", "T5"])
 def test_a_damaged_replica_is_dropped_though_guests_are_asked_for(stock, tmp_path, flags):
     """T5 is known by its flags. With this tokenizer, BERT is known only once it is built."""

@@ -12,6 +12,8 @@ from tests.gpu.megatron_loop.jobs import check_same_bits, kill
 from tests.gpu.megatron_loop.test_bridge import check_on_fewer_replicas
 from tests.gpu.stock_megatron.oracle import run_stock
 
+pytestmark = pytest.mark.chaos
+
 FLOAT32 = "mixed_precision=None"
 
 
@@ -64,7 +66,6 @@ def test_lora_survives_with_snapshots_of_its_adapters_and_is_exported(stock, tmp
     assert errors["with"] < 0.05 < 0.5 < errors["without"]
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("kind", ["LoRA", "DoRA", "CanonicalLoRA"])
 def test_each_kind_recovers_from_a_checkpoint_and_a_snapshot(stock, tmp_path, base, kind):
     given = f"peft={kind} base={base} {FLOAT32} train.train_iters=8"
@@ -84,14 +85,12 @@ def test_each_kind_recovers_from_a_checkpoint_and_a_snapshot(stock, tmp_path, ba
     assert code == 2 and "--to peft" in said
 
 
-@pytest.mark.chaos
 def test_lora_continues_on_fewer_replicas(stock, tmp_path, base):
     given = f"peft=LoRA base={base} {EXACT} peft.dropout=0.0 train.global_batch_size=9"
     job = run_recipe(tmp_path, given, gpus=3, faults=[kill(2, "backward", 1)])
     check_on_fewer_replicas(job, stock(given, ranks=3, **STOCK))
 
 
-@pytest.mark.chaos
 def test_a_frozen_parameter_that_no_checkpoint_has_is_in_the_snapshot(stock, tmp_path, base):
     """The base model is in Megatron's format here."""
     tuned = stock(f"peft=none base={base} train.train_iters=3 validation.eval_iters=0", **STOCK)
@@ -119,7 +118,6 @@ def change_base_once_loaded(folder):
     Steps.training_begins = beginning
 
 
-@pytest.mark.chaos
 def test_adapters_do_not_continue_on_another_base_model(tmp_path):
     job = run_recipe(
         tmp_path,

@@ -18,6 +18,8 @@ from tests.gpu.megatron_loop.jobs import kill
 from tests.gpu.megatron_loop.test_guests_fp8 import check_within_noise
 from tests.gpu.stock_megatron.bridge import with_bridge
 
+pytestmark = pytest.mark.chaos
+
 JOB = f"{EXACT} train.global_batch_size=8 model.sequence_parallel=True"
 TP2, TP4 = (f"model.tensor_model_parallel_size={size}" for size in (2, 4))
 LLAMA = """model.num_query_groups=4 model.num_attention_heads=8 model.gated_linear_unit=True
@@ -48,7 +50,6 @@ def test_a_replica_continues_at_reduced_tp_and_returns_to_full_size(stock, tmp_p
     assert sum(line["flops"] for line in job.run.steps) == reference.ranks[0].flops
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("more", "tensor", "stages"),
     [
@@ -64,7 +65,6 @@ def test_other_models_train_as_stock_bridge(stock, tmp_path, more, tensor, stage
     check_like_stock(job, stock(JOB, more, ranks=gpus, **STOCK), stages=stages)
 
 
-@pytest.mark.chaos
 def test_full_fine_tuning_continues_at_reduced_tp(stock, tmp_path):
     given = JOB, TP2, f"peft=none base={write_base(tmp_path / 'data')}"
     job = run_guests(tmp_path, *given, gpus=4, faults=[kill(1, "backward", 1)])
@@ -72,7 +72,6 @@ def test_full_fine_tuning_continues_at_reduced_tp(stock, tmp_path):
     check_like_stock(job, stock(*given, ranks=4, **STOCK))
 
 
-@pytest.mark.chaos
 def test_fp8_with_delayed_scaling_continues_at_reduced_tp(stock, tmp_path):
     model = f"{JOB} model.vocab_size=128 model.kv_channels=16 train.micro_batch_size=2"
     # Each TP degree would initialize other weights.

@@ -8,6 +8,8 @@ from tests.gpu.megatron_loop.jobs import kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED, samples
 from tests.gpu.stock_megatron import results
 
+pytestmark = pytest.mark.chaos
+
 MARGIN = 3
 """The tolerance, as a multiple of the difference between two stock runs, which is itself noisy."""
 JOB = f"""{FLAGS} {SHARDED} --bf16 --sequence-parallel
@@ -57,11 +59,7 @@ def check_within_noise(job, stock, at_other_tp):
     assert not results.reports_beyond(stock, job.reports)
 
 
-@pytest.mark.parametrize(
-    "flags",
-    [pytest.param(flags, id=name) for name, flags in QUICK.items()]
-    + [pytest.param(flags, id=name, marks=pytest.mark.chaos) for name, flags in SLOW.items()],
-)
+@pytest.mark.parametrize("flags", (QUICK | SLOW).values(), ids=QUICK | SLOW)
 def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
     tensor, options = 3 if TP3 in flags else 2, {"script": SCRIPT, "transformer_engine": True}
     # Each TP degree would initialize other weights.

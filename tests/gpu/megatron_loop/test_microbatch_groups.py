@@ -10,6 +10,8 @@ from tests.gpu.megatron_loop.guests import FLAGS, check_like_stock, degrees, run
 from tests.gpu.megatron_loop.jobs import kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED, VIRTUAL
 
+pytestmark = pytest.mark.chaos
+
 JOB = f"{FLAGS} {VIRTUAL} {SHARDED} --train-iters 3 --eval-interval 3"
 OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 
@@ -58,7 +60,6 @@ def test_two_stages_run_three_microbatches_and_save_the_scripts_group(stock, tmp
     assert set(re.findall(r"microbatch_group_size_per_vp_stage: (\w+)", saved)) == {"2"}
 
 
-@pytest.mark.chaos
 def test_a_guest_and_the_full_replica_each_have_their_own_group(stock, tmp_path):
     flags = JOB, "--tensor-model-parallel-size 2 --sequence-parallel --global-batch-size 16"
     patches, faults = [partial(record_schedules, tmp_path)], [kill(1, "backward", 1)]
@@ -69,7 +70,6 @@ def test_a_guest_and_the_full_replica_each_have_their_own_group(stock, tmp_path)
     assert last_schedules(job) == {(11, 3), (5, 3), (16, 2)}
 
 
-@pytest.mark.chaos
 def test_the_group_follows_a_batch_ramp(stock, tmp_path):
     flags = f"""{JOB.replace("--global-batch-size 8", "")} --pipeline-model-parallel-size 3
     --num-layers 6 --step-batch-size-schedule 0:9,288:27 --samples 99 --eval-global-batch-size 18

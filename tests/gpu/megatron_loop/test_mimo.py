@@ -10,6 +10,8 @@ from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
+pytestmark = pytest.mark.chaos
+
 OPTIONS = {
     "script": ROOT / "tests/gpu/megatron_loop/pretrain_captions.py",
     "transformer_engine": True,
@@ -78,7 +80,6 @@ APART = {
 }
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(("more", "gpus", "lost", "expected"), APART.values(), ids=APART)
 def test_a_module_shrinks_and_grows_again(stock, tmp_path, more, gpus, lost, expected):
     flags = f"{FLAGS} {SMOOTH} --modules apart {more} --train-iters 9"
@@ -88,7 +89,6 @@ def test_a_module_shrinks_and_grows_again(stock, tmp_path, more, gpus, lost, exp
     check_like_stock(job, stock(flags, ranks=gpus, **OPTIONS))
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("more", "gpus"),
     [("homogeneous", 2), (f"colocated {TP2}", 4)],
@@ -108,7 +108,6 @@ MODES = {
 }
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(("more", "gpus"), MODES.values(), ids=MODES)
 def test_with_a_spare_a_job_ends_on_the_bits_of_stock_megatron(stock, tmp_path, more, gpus):
     flags = f"{FLAGS} {TUNED} --modules {more}"
@@ -118,7 +117,6 @@ def test_with_a_spare_a_job_ends_on_the_bits_of_stock_megatron(stock, tmp_path, 
     assert [plan["action"] for plan in job.entries("plan")] == ["CONTINUE", "SWAP_SPARE"]
 
 
-@pytest.mark.chaos
 def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(stock, tmp_path):
     flags = f"""{SMALL} {SMOOTH} --modules apart --encoder-dp 2 {TP2} --calculate-per-token-loss
     --use-distributed-optimizer --num-layers 6 --hidden-size 768 --num-attention-heads 12
@@ -131,7 +129,6 @@ def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(sto
     assert reference.losses[-1] < reference.losses[0] - 1
 
 
-@pytest.mark.chaos
 def test_the_dry_run_says_why_a_job_cannot_shrink(tmp_path):
     flags = f"{SMALL} --modules apart --encoder-dp 2 {TP2}"
     job = run_job(tmp_path, flags, gpus=6, options="--loop megatron --dry-run", **OPTIONS)

@@ -28,6 +28,7 @@ def check_with_a_spare(stock, folder, flags):
     assert job.entries("plan")[-1]["snapshot"] is not None
 
 
+@pytest.mark.chaos
 def test_layer_wise_muon_with_qk_clip_ends_on_the_same_bits(stock, tmp_path):
     check_with_a_spare(stock, tmp_path, f"{LAYER_WISE} {QK_CLIP}")
 

@@ -13,6 +13,8 @@ from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
 
+pytestmark = pytest.mark.chaos
+
 BY_SAMPLES = SMALL.replace("--train-iters 6", "").replace("--lr-warmup-iters 2", "")
 RAMP = SMALL.replace("--global-batch-size 8", "--step-batch-size-schedule 0:4,190:8")
 RAMP += f" {TUNED} --samples 40"
@@ -23,7 +25,6 @@ CORPUS = Path(__file__).parents[2] / "released/34fa3e2/corpus"
 again = partial(kill, heal_at_step=0)
 
 
-@pytest.mark.chaos
 def test_kills_on_both_sides_of_a_change_of_the_batch_size(stock, tmp_path):
     options = {"script": SCRIPT, "transformer_engine": True}
     faults = [again(2, "backward"), again(3, "optimizer", 1), again(5, "forward")]
@@ -33,7 +34,6 @@ def test_kills_on_both_sides_of_a_change_of_the_batch_size(stock, tmp_path):
     assert [line["samples"] for line in job.run.steps] == [4, 4, 4, 8, 8, 8]
 
 
-@pytest.mark.chaos
 def test_megatron_saves_and_exits_at_a_change_and_the_same_command_resumes(stock, tmp_path):
     """It does so with --save, also if that save is interrupted."""
     options = {"script": SCRIPT, "transformer_engine": True}
@@ -45,14 +45,12 @@ def test_megatron_saves_and_exits_at_a_change_and_the_same_command_resumes(stock
     check_same_bits(job, stock(RAMP, ranks=2, **options))
 
 
-@pytest.mark.chaos
 def test_the_save_before_the_exit_at_a_change_is_retried(tmp_path):
     patches = [partial(fail_writes, (0, "distcp"), (0, "saved/latest_"))]
     job = run_job(tmp_path, RAMP, SAVES, patches=patches, script=SCRIPT, transformer_engine=True)
     check_saves(job, failed=[3, 3], saved=[3])
 
 
-@pytest.mark.chaos
 def test_the_next_phase_begins_with_the_first_sample_of_its_blend(tmp_path):
     script = tmp_path / "pretrain_blends.py"
     first_sample = "10**6 * part + int(get_args().data_path[0])"
@@ -98,7 +96,7 @@ def fail_after_the_last_save():
     Steps.leave = leave_and_fail
 
 
-@pytest.mark.parametrize("remedy", ["new blend", pytest.param("removal", marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("remedy", ["new blend", "removal"])
 def test_neither_a_recovery_nor_a_requeue_reads_the_old_blend_again(tmp_path, remedy):
     for name in "web", "code":
         for suffix in ".bin", ".idx":

@@ -37,7 +37,7 @@ LAYOUTS = {
     ),
     "CP2": Layout(f"{TUNED} --context-parallel-size 2"),
     "one expert-parallel group": Layout(
-        f"{TUNED} {EXPERTS} --expert-model-parallel-size 2", ranks=2, in_ci=True
+        f"{TUNED} {EXPERTS} --expert-model-parallel-size 2", ranks=2
     ),
     "two expert-parallel groups": Layout(f"{TUNED} {EXPERTS} --expert-model-parallel-size 2"),
     "two optimizer instances": Layout(f"{TUNED} --num-distributed-optimizer-instances 2"),
@@ -45,7 +45,6 @@ LAYOUTS = {
     "float16 with overflows": Layout(
         "--fp16 --initial-loss-scale 1048576 --loss-scale-window 2 --hysteresis 1 --train-iters 8",
         ranks=2,
-        in_ci=True,
     ),
     "float32": Layout("--use-distributed-optimizer", ranks=2),
     "local layers": Layout(f"{TUNED} {LOCAL_LAYERS}", ranks=2, transformer_engine=False),

@@ -19,6 +19,8 @@ from tests.gpu.cuda.jobs import (
     wait_for_lost_workers,
 )
 
+pytestmark = pytest.mark.chaos
+
 ROUNDING = 1e-5
 """Of a loss in float32, the widest type that Transformer Engine has."""
 SCRIPT = Path(__file__).parents[2] / "e2e/scripts" / "pretrain_focal.py"
@@ -28,13 +30,12 @@ FLAGS = f"""--num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length
 --eval-interval 4 --eval-iters 1"""
 
 
-@pytest.mark.parametrize(("job", "phase"), each_job_and_phase({"TP4 to TP3": "backward"}))
+@pytest.mark.parametrize(("job", "phase"), each_job_and_phase({}))
 def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
     settings = (*JOBS[job], "model.transformer_impl=transformer_engine", "train.dtype=float32")
     check_survives(tmp_path, settings, kill(phase), tolerance=ROUNDING, transformer_engine=True)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_script_of_megatron_lm_survives_a_killed_worker(tmp_path, phase):
     unchecked = "--set model.check=false"

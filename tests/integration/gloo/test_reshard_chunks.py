@@ -154,7 +154,7 @@ def cases_rank(rank: Rank, cases: list[Case]) -> list[Outcome | None]:
     return outcomes
 
 
-@pytest.mark.parametrize("seed", [0, *(n for n in (1, 2))])
+@pytest.mark.parametrize("seed", range(3))
 def test_any_pair_of_layouts(cluster: Cluster, seed: int) -> None:
     rng = random.Random(seed)
     cases = [random_case(rng) for _ in range(5)]
