@@ -22,8 +22,8 @@ HISTORY = "--fp8-amax-history-len 16 --fp8-amax-compute-algo max"
 BLOCKWISE = "--fp8-recipe blockwise --hidden-size 128 --kv-channels 64 --lr 0.002"
 TP3 = "--tensor-model-parallel-size 3 --num-attention-heads 3 --ffn-hidden-size 48 --seq-length 48"
 """Without FP8, each of a guest's two ranks would get 24 columns and tokens."""
-QUICK = {"delayed, gathered": f"{HISTORY} {GATHER}"}
-SLOW = {
+CASES = {
+    "delayed, gathered": f"{HISTORY} {GATHER}",
     "delayed, defaults": "",
     "current": "--fp8-recipe tensorwise",
     "current, gathered, frozen": f"--fp8-recipe tensorwise {GATHER} --freeze linear_fc1",
@@ -59,7 +59,7 @@ def check_within_noise(job, stock, at_other_tp):
     assert not results.reports_beyond(stock, job.reports)
 
 
-@pytest.mark.parametrize("flags", (QUICK | SLOW).values(), ids=QUICK | SLOW)
+@pytest.mark.parametrize("flags", CASES.values(), ids=CASES)
 def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
     tensor, options = 3 if TP3 in flags else 2, {"script": SCRIPT, "transformer_engine": True}
     # Each TP degree would initialize other weights.

@@ -13,6 +13,8 @@ from everstep.trainer.cli.main import app
 from tests.e2e.jobs.checks import check_comparison, check_like_calm
 from tests.e2e.jobs.launcher import ONE_PIECE, SHORT_QUARANTINE, Run, run_job
 
+pytestmark = pytest.mark.chaos
+
 REPLICAS, SLOTS = 4, 2
 SHARDED = "train.shard_optimizer=true"
 JOB = [
@@ -50,7 +52,6 @@ def kill(
     return fault | {"heal_at_step": 0} | more
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("size", [[], FIVE], ids=["four", "five"])
 def test_twenty_faults_of_one_worker_each_change_nothing(
     tmp_path: Path, calm: Run, size: list[str]
@@ -97,7 +98,6 @@ def test_shards_are_cut_anew_as_replicas_change_their_roles(tmp_path: Path, calm
     assert losses == pytest.approx([step["loss"] for step in calm.steps[:24]], abs=1e-9)
 
 
-@pytest.mark.chaos
 def test_owner_and_mirror_lost_at_once_are_restored(tmp_path: Path) -> None:
     faults = [kill(8, 0, 1, "forward"), kill(8, 2, 1, "forward")]
     overrides = [*JOB, SHARDED, "train.steps=16", "checkpoint.every_steps=4"]
@@ -109,7 +109,6 @@ def test_owner_and_mirror_lost_at_once_are_restored(tmp_path: Path) -> None:
     assert restore["step"] in (3, 7)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("first", [True, False])
 def test_a_job_goes_on_with_its_optimizer_divided_or_not(
     tmp_path: Path, calm: Run, first: bool
@@ -129,7 +128,6 @@ def test_a_job_goes_on_with_its_optimizer_divided_or_not(
     assert losses == pytest.approx([step["loss"] for step in calm.steps[:12]], abs=1e-9)
 
 
-@pytest.mark.chaos
 def test_a_job_on_documents_of_its_own(tmp_path: Path) -> None:
     """From text to losses: with the optimizer divided and a worker killed, and without."""
     texts = sorted(map(str, DOCUMENTS.glob("*.md")))
@@ -157,7 +155,6 @@ def test_a_job_on_documents_of_its_own(tmp_path: Path) -> None:
         assert [v for v in measured if v] == pytest.approx([v for v in expected if v], abs=1e-9)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 def test_stages_with_a_tied_embedding_in_half_precision(tmp_path: Path, dtype: str) -> None:
     """The same losses bit for bit, validation too, until a worker is killed."""
