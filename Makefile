@@ -117,18 +117,15 @@ $(WHEELS)/unpacked:
 
 ## Longer runs
 
-# Two suites run at a time, so that one computes while the other imports or waits for a lease to
-# expire. With more, jobs would miss their deadlines on two cores. The short suites come last, so
-# that both cores are busy until the end.
-SUITES := test-megatron-loop test-kubernetes test-own-loop test-slurm test-rest test-engine \
+# Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
+# short suites come last, and the planted bugs take whatever time is still idle.
+SUITES := test-megatron-loop test-kubernetes test-own-loop test-services test-slurm test-rest test-engine \
 	test-gpu-check test-oldest-megatron test-installed check-workflows
-# These have no deadlines, or mostly wait, so they run beside the others.
-BACKGROUND_SUITES := test-planted-bugs test-services
 test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
-	@$(PYTHON) -m tests.suites --jobs 2 $(SUITES) $(BACKGROUND_SUITES:%=--background %)
+	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) --background test-planted-bugs
 
 list-ci:
-	@printf '%s\n' check docs demo test $(SUITES) $(BACKGROUND_SUITES)
+	@printf '%s\n' check docs demo test $(SUITES) test-planted-bugs
 
 kube-test: kube-install $(MEGATRON) $(VENV)/packages/engine ## Run the Helm chart on a local Kubernetes control plane (needs micromamba)
 	$(call path,$(MEGATRON)) $(PYTEST) tests/e2e/kubernetes
