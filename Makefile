@@ -175,7 +175,7 @@ UNIT_TESTS := tests/simulated/jobs tests/unit
 test-unit: $(STAMP)
 	$(PYTEST) -n auto --dist worksteal $(UNIT_TESTS)
 
-OWN_LOOP_RECOVERY_TESTS := $(addprefix tests/e2e/jobs/,test_kills.py test_recoveries.py)
+OWN_LOOP_RECOVERY_TESTS := tests/e2e/jobs/test_kills.py
 test-own-loop-recovery: $(STAMP)
 	$(PYTEST) $(OWN_LOOP_RECOVERY_TESTS)
 

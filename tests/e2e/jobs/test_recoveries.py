@@ -5,8 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.e2e.jobs.checks import check_like_calm
 from tests.e2e.jobs.launcher import LONGER, SHORT_QUARANTINE, Run, run_job
+
+pytestmark = pytest.mark.chaos
 
 
 def fault(

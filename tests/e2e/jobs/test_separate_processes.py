@@ -24,6 +24,8 @@ from tests.e2e.jobs.launcher import (
     wait_until_gone,
 )
 
+pytestmark = pytest.mark.chaos
+
 TWO_NODES = (
     *ONE_PIECE,
     "cluster.nodes=2",
@@ -77,7 +79,6 @@ def test_parts_wait_for_each_other_and_stay_if_they_are_to(
             assert each.process.wait() == 0
 
 
-@pytest.mark.chaos
 def test_of_two_agents_for_a_node_the_newer_one_serves_it(
     tmp_path: Path, etcd: PrivateEtcd
 ) -> None:
@@ -107,7 +108,6 @@ def test_of_two_agents_for_a_node_the_newer_one_serves_it(
         assert journal.read_text().count('"event":"running"') == 3, "nobody was disturbed by that"
 
 
-@pytest.mark.chaos
 def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: PrivateEtcd) -> None:
     asyncio.run(etcd.start())
     journal = tmp_path / "run" / "journal.jsonl"
@@ -131,7 +131,6 @@ def test_a_node_hands_its_work_over_when_a_user_wants_it(tmp_path: Path, etcd: P
         assert degrees() == [[[1], [1]], [[1]], [[1], [1]]]
 
 
-@pytest.mark.chaos
 def test_sigterm_to_all_processes_on_all_hosts_saves_the_job(
     tmp_path: Path, etcd: PrivateEtcd
 ) -> None:

@@ -74,6 +74,7 @@ def test_a_job_that_the_user_stops_is_not_restarted_by_torchrun(tmp_path):
     assert agent.process.returncode == 0 and "interrupted: everstep stop was called" in said, said
 
 
+@pytest.mark.chaos
 def test_a_script_is_started_once_for_all_devices_of_a_node(tmp_path):
     words = (
         "--standalone --local-addr 127.0.0.1 --nproc-per-node 4 -m everstep script --set "

@@ -25,6 +25,8 @@ from everstep.ntp.layout.geometry import SlotRef
 from everstep.ntp.layout.reshard_plan import Move, ReshardPlan, ReshardPlanner
 from everstep.ntp.layout.senders import Living
 
+pytestmark = pytest.mark.chaos
+
 
 def test_a_vote_that_is_ignored_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def blind(step_progresses: Sequence[StepProgress], counts: Sequence[int]) -> Resume:

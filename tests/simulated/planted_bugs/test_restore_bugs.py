@@ -11,6 +11,8 @@ from everstep.elastic.planning.own_loop import planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.plan import NoPlan, Plan
 
+pytestmark = pytest.mark.chaos
+
 
 def test_going_back_although_memory_helps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     from_memory = planner._plan_from_memory

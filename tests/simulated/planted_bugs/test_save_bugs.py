@@ -14,6 +14,8 @@ from everstep.elastic.protocol.messages import Finalize, ShardWritten
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 
+pytestmark = pytest.mark.chaos
+
 SEEDS = 1000
 
 

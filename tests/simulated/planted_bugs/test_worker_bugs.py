@@ -23,6 +23,8 @@ from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate
 
+pytestmark = pytest.mark.chaos
+
 Handler = Callable[[WorkerMachine, Any, float], list[Effect]]
 Change = Callable[[WorkerMachine, Event, list[Effect]], list[Effect]]
 
