@@ -18,6 +18,8 @@ from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong
 from tests.gpu.megatron_loop.test_updates import run_with, update
 from tests.gpu.stock_megatron.oracle import run_stock
 
+pytestmark = pytest.mark.chaos
+
 UNSIZED = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
 FLAGS = f"{UNSIZED} {SHARDED} --lr-warmup-samples 20 --samples 400"
 SAVES = "--save saved --load saved --save-interval 100"
@@ -118,7 +120,6 @@ def forget_abandoned_samples():
     Steps.model_built = forgetting
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("loss", ["--mean-loss", "--calculate-per-token-loss"])
 def test_a_guest_takes_its_share_of_a_smaller_batch(tmp_path, loss):
     flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 40 --global-batch-size 8"
@@ -129,7 +130,6 @@ def test_a_guest_takes_its_share_of_a_smaller_batch(tmp_path, loss):
     check_like_stock(job, *flags, ranks=2, checkout=installed())
 
 
-@pytest.mark.chaos
 def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
     """The last ranks must not take the first smaller batch for a step of the ramp, and exit."""
     flags = UNSIZED, "--train-iters 8 --samples 400 --num-workers 1"
@@ -144,7 +144,6 @@ def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
     assert sizes(job) == [3, 3, 3, 8, 8, 8, 8, 8]
 
 
-@pytest.mark.chaos
 def test_a_rerun_on_all_replicas_keeps_the_smaller_batch_of_its_first_attempt(tmp_path):
     flags = FLAGS, "--train-samples 81 --global-batch-size 9"
     job = run_job(
@@ -162,7 +161,6 @@ def test_a_rerun_on_all_replicas_keeps_the_smaller_batch_of_its_first_attempt(tm
     check_like_stock(job, *flags)
 
 
-@pytest.mark.chaos
 def test_an_update_gives_a_shrunk_job_a_tolerance(tmp_path):
     flags = guests.FLAGS, "--train-iters 12 --global-batch-size 9 --lr-warmup-iters 0"
     allow = partial(update, tmp_path, f"--keep-code --set {TOLERANCE[0]}")
@@ -174,7 +172,6 @@ def test_an_update_gives_a_shrunk_job_a_tolerance(tmp_path):
     assert [line["learning_rate"] for line in job.run.steps] == pytest.approx(rates)
 
 
-@pytest.mark.chaos
 def test_a_bridge_recipe_takes_smaller_batches(tmp_path):
     given = f"""{EXACT} train.train_iters=None train.train_samples=54 scheduler.lr_warmup_iters=0
     scheduler.lr_warmup_samples=20 train.global_batch_size=9"""
@@ -184,7 +181,6 @@ def test_a_bridge_recipe_takes_smaller_batches(tmp_path):
     check_steps(job, [run_stock(tmp_path / "stock", given, each, **STOCK) for each in more])
 
 
-@pytest.mark.chaos
 def test_the_dry_run_warns_of_a_tolerance_that_the_flags_rule_out(tmp_path):
     flags = guests.FLAGS, "--dataloader-type cyclic"
     run = run_job(tmp_path, *flags, settings=TOLERANCE, options="--dry-run", **OPTIONS).run

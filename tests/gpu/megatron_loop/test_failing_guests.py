@@ -22,6 +22,8 @@ from tests.gpu.megatron_loop.test_hangs_and_stragglers import IMPATIENT, blamed,
 from tests.gpu.megatron_loop.test_injecting_into_ranks import FORGIVING, note_runner
 from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong
 
+pytestmark = pytest.mark.chaos
+
 SHORT = f"{FLAGS} {SHARDED} {TP2} --global-batch-size 4 --train-iters 9"
 LONG = f"{SHORT} --train-iters 24 --lr 0.003"
 ONE_MINUTE = "--distributed-timeout-minutes 1"
@@ -63,7 +65,6 @@ def test_a_guest_that_does_not_take_up_its_step_is_named_and_replaced(check, tmp
     check(job, SHORT)
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("kind", ["sigkill", "sigstop", "stuck"])
 def test_a_guest_fails_in_every_phase(check, tmp_path, kind):
     # Four steps apart, so that deadlines are learned. The last two strike in recoveries.
@@ -82,7 +83,6 @@ def test_a_guest_fails_in_every_phase(check, tmp_path, kind):
     check(job, LONG)
 
 
-@pytest.mark.chaos
 def test_a_slow_guest_a_long_evaluation_a_long_save_and_a_pause_are_no_failures(check, tmp_path):
     def slow(step, phase, seconds, **place):
         return kill(step, phase, **place, kind="slow", args={"seconds": seconds})
@@ -108,7 +108,6 @@ def test_a_slow_guest_a_long_evaluation_a_long_save_and_a_pause_are_no_failures(
     check(job, LONG)
 
 
-@pytest.mark.chaos
 def test_the_culprit_is_found_in_either_world_beside_a_guest_of_two_ranks(check, tmp_path):
     flags = f"{LONG} {TP3} --train-iters 34"
     faults = [
@@ -141,7 +140,6 @@ def raise_in_guests():
     GuestRank.model_built = refuse
 
 
-@pytest.mark.chaos
 def test_a_guest_that_raises_at_its_start_is_dropped(check, tmp_path):
     job = run(tmp_path, SHORT, patches=[raise_in_guests])
 
@@ -152,7 +150,6 @@ def test_a_guest_that_raises_at_its_start_is_dropped(check, tmp_path):
     check(job, SHORT)
 
 
-@pytest.mark.chaos
 def test_the_node_that_has_only_the_guest_is_lost_during_an_evaluation(check, tmp_path):
     job = run(tmp_path, SHORT, faults=[kill(3, "vote") | {"target": {"node": 1}}])
 
@@ -182,7 +179,6 @@ def drain(node, step):
     Commits.record_commit, local._inject = recording, draining
 
 
-@pytest.mark.chaos
 def test_the_node_of_a_guest_is_drained_without_redoing_a_step(check, tmp_path):
     job = run(tmp_path, SHORT, patches=[partial(drain, 1, 1), partial(wait_for_growth, 5)])
 
@@ -192,7 +188,6 @@ def test_the_node_of_a_guest_is_drained_without_redoing_a_step(check, tmp_path):
     check(job, SHORT)
 
 
-@pytest.mark.chaos
 def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_path):
     def in_guest(step, **args):
         return kill(step, "forward", **GUEST, kind="nan_loss", args=args)
@@ -212,7 +207,6 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
     check(job, LONG)
 
 
-@pytest.mark.chaos
 def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
     flags = f"{SHORT} --global-batch-size 6"
     loss, faults = kill(1, "forward", replica=2), [wrong(4, persistent=True)]
@@ -226,7 +220,6 @@ def test_a_step_is_repeated_on_other_gpus_without_the_guest(check, tmp_path):
     check(job, flags, ranks=6)
 
 
-@pytest.mark.chaos
 def test_ctrl_c_saves_a_job_with_a_guest(stock, tmp_path):
     # A shell ignores SIGINT for what it starts in the background, and the job would too.
     heed = partial(signal.signal, signal.SIGINT, signal.default_int_handler)
@@ -241,7 +234,6 @@ def test_ctrl_c_saves_a_job_with_a_guest(stock, tmp_path):
     assert saved == 6 and not job.run.left_over
 
 
-@pytest.mark.chaos
 def test_a_campaign_strikes_a_guest(tmp_path):
     def strike():
         steps = tmp_path / "run/steps.jsonl"

@@ -12,6 +12,8 @@ from everstep.trainer.cli.main import app
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
+pytestmark = pytest.mark.chaos
+
 FLAGS = SMALL, TUNED, "--tensor-model-parallel-size 2 --sequence-parallel"
 ENGINE = {"transformer_engine": True}
 
@@ -53,7 +55,6 @@ def test_a_spare_node_takes_the_whole_tp_group(stock, tmp_path):
     assert [(tmp_path / f"rank{n}").read_text() for n in (0, 1)] == ["2 2 0 1", "3 2 0 1"]
 
 
-@pytest.mark.chaos
 def test_a_tp_group_takes_the_spare_of_its_rack_and_then_moves_to_another_rack(stock, tmp_path):
     pytest.importorskip("pynvml")
     cliques = [1, 1, 2, 2, 1]

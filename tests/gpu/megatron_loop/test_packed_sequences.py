@@ -14,6 +14,8 @@ from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT as UNPACKED
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 
+pytestmark = pytest.mark.chaos
+
 OPTIONS = {"script": Path(__file__).with_name("pretrain_packed.py"), "transformer_engine": True}
 PACKED = f"""{SMALL} --train-iters 5 --mock-data --null-tokenizer-pad-id 0
 --no-create-attention-mask-in-dataloader"""
@@ -45,7 +47,6 @@ def record_random_states():
     TrainingState.load_random_states = loading
 
 
-@pytest.mark.chaos
 def test_each_replica_gets_its_own_random_state_back(stock, tmp_path):
     """On GPUs, unequally many tokens make the states differ. The emulator needs a flag."""
     flags = f"{VARLEN} --data-parallel-random-init"
@@ -55,7 +56,6 @@ def test_each_replica_gets_its_own_random_state_back(stock, tmp_path):
     assert len(tokens) > 1 and max(tokens) <= 8 * 16
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize("mode", ["token-weighted", "microbatch"])
 def test_sft_continues_on_fewer_replicas(stock, tmp_path, mode):
     flags = SFT, "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --global-batch-size 6"
@@ -66,7 +66,6 @@ def test_sft_continues_on_fewer_replicas(stock, tmp_path, mode):
     assert {line["tokens"] for line in job.run.steps} == {6 * 16}
 
 
-@pytest.mark.chaos
 def test_megatron_0_19_has_the_same_validation_loss_on_fewer_replicas(tmp_path):
     """With --sft it takes the mean over microbatches, of which one is padding here."""
     flags = FLAGS, "--sft --global-batch-size 6 --train-iters 2"
@@ -99,7 +98,6 @@ def multiply_attention(times):
     Watch.time_model = timing
 
 
-@pytest.mark.chaos
 @pytest.mark.parametrize(
     ("flags", "options", "named"),
     [(SFT, OPTIONS, set()), (SMALL, OPTIONS | {"script": UNPACKED}, {"node0/1"})],
