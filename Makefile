@@ -119,8 +119,8 @@ $(WHEELS)/unpacked:
 
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the planted bugs take whatever time is still idle.
-SUITES := test-megatron-loop test-kubernetes test-own-loop test-services test-slurm test-rest test-engine \
-	test-gpu-check test-oldest-megatron test-installed check-workflows
+SUITES := test-megatron-loop test-kubernetes test-own-loop test-services test-slurm test-bridge-and-verify \
+	test-engine test-rest test-gpu-check test-oldest-megatron test-installed check-workflows
 test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) --background test-planted-bugs
 
@@ -218,9 +218,14 @@ test-rest: setup-all
 
 # The suites of `make test-all` in .venv-conda.
 
+# These share no imports with the other jobs on Megatron's loop, whose suite would otherwise end last.
+UNSHARED_TESTS := $(addprefix tests/gpu/megatron_loop/,test_bridge.py test_verify.py)
+test-bridge-and-verify: conda-setup
+	$(call conda-pytest) $(UNSHARED_TESTS)
+
 # Its jobs on several nodes take etcd from .venv.
 test-megatron-loop: $(STAMP) conda-setup
-	$(call conda-pytest) tests/gpu/megatron_loop $(MEGATRON_RECOVERY_TESTS:%=--ignore %)
+	$(call conda-pytest) tests/gpu/megatron_loop $(addprefix --ignore ,$(MEGATRON_RECOVERY_TESTS) $(UNSHARED_TESTS))
 
 # The emulator's kernels and the runs of stock Megatron, and the other tests that need its scripts.
 ENGINE_TESTS := tests/gpu/transformer_engine tests/gpu/stock_megatron
@@ -232,11 +237,13 @@ test-oldest-megatron: conda-setup
 
 # The installed package must work in a directory whose modules have the same names as ours, and
 # without triton, which it does not install.
+INSTALLED_COMMAND ?= run job.yaml --set train.steps=2
 test-installed: conda-install
 	folder=$$(mktemp -d) && cd $$folder && mkdir health startup && touch health/__init__.py \
 		&& echo 'raise SystemExit("this is the trainer of a user")' > trainer.py \
 		&& echo 'import sys; sys.modules["triton"] = None' > startup/sitecustomize.py \
-		&& PYTHONPATH=$$folder/startup $(abspath $(CONDA))/bin/python -m everstep demo && rm -r $$folder
+		&& export PYTHONPATH=$$folder/startup && $(abspath $(CONDA))/bin/python -m everstep init \
+		&& $(abspath $(CONDA))/bin/python -m everstep $(INSTALLED_COMMAND) && rm -r $$folder
 
 include tests/chaos.mk
 
