@@ -18,7 +18,7 @@ MOST_SECONDS, MOST_EMULATED_SECONDS = 180.0, 600.0
 
 
 class OutOfTimeError(BenchmarkError):
-    """The time limit of all checks leaves no room for another program."""
+    """Too little of the time limit (--seconds) is left to start another job."""
 
 
 class Verdict(StrEnum):

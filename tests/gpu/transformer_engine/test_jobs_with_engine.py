@@ -14,7 +14,6 @@ from tests.gpu.cuda.jobs import (
     STEPS,
     check_like_on_cpu,
     check_survives,
-    each_job_and_phase,
     kill,
     wait_for_lost_workers,
 )
@@ -30,7 +29,8 @@ FLAGS = f"""--num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length
 --eval-interval 4 --eval-iters 1"""
 
 
-@pytest.mark.parametrize(("job", "phase"), each_job_and_phase({}))
+@pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.parametrize("job", JOBS)
 def test_a_job_survives_a_killed_worker(tmp_path, job, phase):
     settings = (*JOBS[job], "model.transformer_impl=transformer_engine", "train.dtype=float32")
     check_survives(tmp_path, settings, kill(phase), tolerance=ROUNDING, transformer_engine=True)
