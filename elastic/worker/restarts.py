@@ -5,8 +5,8 @@ runs the user's script. Killing that process is always safe, because all state t
 the agents' memory (`elastic.snapshots`) or in checkpoints.
 
 If the controller's order to stop allows it, the rank leaves the script and *rests* until its next
-plan. One that cannot, crashes or takes too long is replaced, and its GPU is not blamed. The worker
-answers the order once its rank rests or is gone. A spare rests too, after a warm-up.
+plan. One that cannot, crashes or takes too long is replaced, which is no failure of its GPU. The
+worker answers the order once its rank rests or is gone. A spare rests too, after a warm-up.
 
 A plan in place is an *attempt* until it commits a step. Any rank's error may then come from some
 kept process, so the worker reports it only as `InPlaceFailed`. A real error comes back with the
@@ -28,6 +28,7 @@ from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     CommunicatorCounts,
     FaultFired,
+    GpuDraining,
     GuestsRefused,
     InPlaceFailed,
     Left,
@@ -126,6 +127,7 @@ class _Run:
     """Whether the process reads messages, which a new one does not while it imports."""
     is_starting: bool = True
     has_fault: bool = False
+    is_gpu_busy: bool = False
     communicators: CommunicatorCounts = field(default_factory=CommunicatorCounts)
 
 
@@ -162,6 +164,7 @@ class Restarts:
         self._late_at = math.inf
         """The deadline of the present phase in an attempt. Hang detection covers the first step."""
         self._why_new, self._leave_took = "", 0.0
+        self._was_gpu_busy = False
 
     @property
     def deadline(self) -> float:
@@ -200,7 +203,7 @@ class Restarts:
         effects: list[Effect] = []
         if not self._is_answered:
             is_late = bool(self._why_new) and self._leave_took >= self._leave_seconds
-            process = self._origin, self._why_new, is_late
+            process = self._origin, self._why_new, is_late, is_late and self._was_gpu_busy
             effects.append(Quiesced(self._generation, self._member, None, False, now, *process))
         # Other ranks may still use the store while they leave.
         self.needs_store &= self._order is not None and self._order.in_place
@@ -276,6 +279,9 @@ class Restarts:
                 return self._paused(now) if is_running else []
             case CommunicatorCounts():
                 run.communicators = message
+                return []
+            case GpuDraining():
+                run.is_gpu_busy = message.is_busy
                 return []
             case WorkerHeartbeat() if not is_running:
                 # The worker's deadlines apply instead of the agent's, which would blame the GPU.
@@ -356,7 +362,7 @@ class Restarts:
             return [WarmedUp(self._generation, self._member, why, seconds)]
         if self.stage is Stage.RUNNING and self._run.is_attempt:
             return [InPlaceFailed(self._run.plan.generation, self._member, why)]
-        self._why_new = why
+        self._why_new, self._was_gpu_busy = why, self._run.is_gpu_busy
         return []
 
     def _kill(self, now: float) -> list[Effect]:

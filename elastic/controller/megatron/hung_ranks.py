@@ -6,7 +6,8 @@ hangs repeatedly would never be quarantined.
 A rank whose GPU hangs in a kernel looks like its neighbors, since their hosts have launched the
 same collectives and none has finished them. Telling them apart would take a CUDA event before every
 collective. But a recovery in place aborts all communicators, which frees the GPUs that were only
-waiting. So the one rank that still cannot leave its step is at fault.
+waiting. So the one rank that still cannot leave its step is at fault, if its GPU has not drained.
+Otherwise only its host is stuck, for example in an abort, and a new process cures that.
 """
 
 from __future__ import annotations
@@ -42,12 +43,15 @@ class HungRanks:
         If this returns anything, the next plan must wait for that failure.
         """
         job, suspects, self._suspects = self._job, self._suspects, {}
-        late = [it.member for it in job.quiescence.answers.by_member.values() if it.is_late]
+        late = [it for it in job.quiescence.answers.by_member.values() if it.is_late]
         # Several may wait for each other in kernels that no abort ends, such as DeepEP's.
-        if len(late) != 1 or late[0].device not in suspects or job.quiescence.lost:
+        if len(late) != 1 or job.quiescence.lost:
             return []
-        job.quiescence.await_failure(late[0])
-        hang = Hang(Cause.KERNEL, (suspects[late[0].device],))
+        member = late[0].member
+        if not late[0].is_gpu_busy or member.device not in suspects:
+            return []
+        job.quiescence.await_failure(member)
+        hang = Hang(Cause.KERNEL, (suspects[member.device],))
         return [hang_entry(hang, job.step_in_flight()), *self._blame(hang, now)]
 
     def _blame(self, hang: Hang | None, now: float) -> list[Effect]:

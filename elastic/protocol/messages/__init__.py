@@ -68,6 +68,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     ConnectionLost,
     FaultFired,
     Finalized,
+    GpuDraining,
     GuestsRefused,
     InPlaceFailed,
     Left,
@@ -118,6 +119,7 @@ __all__ = [
     "Finalized",
     "ForkServerLost",
     "ForkServerReady",
+    "GpuDraining",
     "GuestsRefused",
     "HandedIn",
     "HealRequested",
@@ -195,8 +197,8 @@ WorkerMessage = (
     | ProfileProgress
     | ScriptReport
 )
-RankMessage = WorkerMessage | Left | CommunicatorCounts
-"""The messages of a rank on Megatron's loop. Its worker passes on all but the last two kinds."""
+RankMessage = WorkerMessage | Left | GpuDraining | CommunicatorCounts
+"""The messages of a rank on Megatron's loop. Its worker passes on all but the last three kinds."""
 AgentMessage = (
     Quiesce
     | Adopt

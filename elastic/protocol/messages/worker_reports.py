@@ -67,6 +67,8 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     """The reason why its last rank could not keep its process, although it tried to."""
     is_late: bool = False
     """Whether that rank used up its time for leaving, for which the whole job had to wait."""
+    is_gpu_busy: bool = False
+    """Whether that late rank had reported kernels on its GPU, and never their end."""
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
@@ -304,6 +306,12 @@ class Left(msgspec.Struct, frozen=True, tag="Left", array_like=True):
     """
 
     why_not: str = ""
+
+
+class GpuDraining(msgspec.Struct, frozen=True, tag="GpuDraining", array_like=True):
+    """A leaving rank's notice to its worker that it waits for its GPU's kernels, or has done so."""
+
+    is_busy: bool
 
 
 class CommunicatorCounts(msgspec.Struct, frozen=True, tag="CommunicatorCounts", array_like=True):

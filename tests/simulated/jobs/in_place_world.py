@@ -29,6 +29,7 @@ from everstep.elastic.protocol.messages import (
     Anomaly,
     ConnectionLost,
     Fence,
+    GpuDraining,
     GuestsRefused,
     Left,
     NodeProgress,
@@ -57,6 +58,7 @@ class KeepingSupervisor(CheckingSupervisor):
         if self._restarts.stage is Stage.LEAVING and self._leaving is None:
             self.rank.die()
             self._finish_after(0.3)
+            self.hear(GpuDraining(is_busy=True))
 
     def _perform(self, effect):
         match effect:
@@ -91,11 +93,10 @@ class KeepingSupervisor(CheckingSupervisor):
             return
         rng = self.world.staying
         mishap = rng.choice(MISHAPS) if rng.random() < self.world.mishap_rate else ""
+        if self.rank and not self.rank.is_stuck:
+            self.hear(GpuDraining(is_busy=False))
         if mishap == "is stuck" or (self.rank and self.rank.is_stuck):
             self.world.clock.log("the process of %s is stuck", self.member)
-            # After a stall, nobody can tell this from a kernel that hangs.
-            order = self._restarts._order
-            self.was_stuck |= bool(self.rank and order and order.ask_agents and order.abort_all)
         elif mishap == "crashes":
             self._crash()
         else:

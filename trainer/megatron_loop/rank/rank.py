@@ -192,6 +192,8 @@ class Rank:
 
         def stop(quiesce: Quiesce) -> None:
             self._interrupt()
+            if quiesce.abort_all and self._watch is not None:
+                self._watch.report_draining()
             keeper.stop(quiesce)
 
         with self._first_setup():

@@ -11,6 +11,7 @@ import re
 import sysconfig
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from typing import Final
@@ -117,6 +118,10 @@ class Locator:
             step=step,
         )
 
+    def drain_gpu(self) -> Future[None]:
+        """Wait for all streams of the GPU in the background. Any thread may call this."""
+        return self._thread.submit(self._drain, torch.cuda.synchronize)
+
     def _is_host_working(self, frames: list[str], is_waiting: bool) -> bool:
         if is_waiting:
             # A host that waits for its GPU uses the CPU too, so its threads say nothing.
@@ -126,17 +131,17 @@ class Locator:
     def _is_gpu_idle(self) -> bool:
         if self.stream is None:
             return True
-        drained = self._drained = self._drained or self._thread.submit(self._drain, self.stream)
-        if wait([drained], self._heartbeat_seconds / 4).not_done:
+        self._drained = self._drained or self._thread.submit(self._drain, self.stream.synchronize)
+        if wait([self._drained], self._heartbeat_seconds / 4).not_done:
             return False
         self._drained = None
         return True
 
-    def _drain(self, stream: torch.cuda.Stream) -> None:
+    def _drain(self, synchronize: Callable[[], None]) -> None:
         # `query` would hold the GIL while the driver is blocked, and so stop the heartbeats.
         with self._asking:
             if not self._is_capturing:
-                stream.synchronize()
+                synchronize()
 
     def _begin_capture(self, call: Call) -> None:
         """Stop GPU queries, because a CUDA call from another thread would break a graph capture."""

@@ -30,7 +30,7 @@ from msgspec import structs
 from torch import nn
 
 from everstep.elastic.faults.schema import FaultPhase
-from everstep.elastic.protocol.messages import ConnectionLost, WorkerHeartbeat
+from everstep.elastic.protocol.messages import ConnectionLost, GpuDraining, WorkerHeartbeat
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.hangs import StackSnapshot
@@ -227,6 +227,16 @@ class Watch:
         """Wait for the end of the plan, after a report that makes the controller end it."""
         self.show(Activity.AWAITING_PLAN)
         self.interruption.stand_by()
+
+    def report_draining(self) -> None:
+        """Tell the worker when the kernels launched so far have ended. This returns at once.
+
+        That tells a hung GPU from a hung abort, either of which may block the training thread.
+        """
+        if self._locator.stream is not None:
+            drained = self._locator.drain_gpu()
+            self._link.send(GpuDraining(is_busy=True))
+            drained.add_done_callback(lambda _: self._link.send(GpuDraining(is_busy=False)))
 
     def own_seconds(self) -> Callable[[], float]:
         """Stop timing the step, and return a function that reads the time for straggler detection.

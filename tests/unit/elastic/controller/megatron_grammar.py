@@ -139,7 +139,7 @@ def _stop(stage: MegatronStage, stuck: Sequence[Member] = (), nodes: Sequence[in
     _require(stage.controller.phase is Phase.QUIESCING, "the ranks were not told to stop")
     if _latest(stage, Quiesce).in_place:
         stage.processes |= dict.fromkeys(stage.ranks, (Origin.KEPT,))
-        stage.processes |= dict.fromkeys(stuck, (Origin.NEW, "its abort is stuck", True))
+        stage.processes |= dict.fromkeys(stuck, (Origin.NEW, "its abort is stuck", True, True))
     else:
         stage.processes = {}
     stage.answer(*nodes)

@@ -10,6 +10,7 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
     FaultFired,
+    GpuDraining,
     InPlaceFailed,
     Left,
     Origin,
@@ -92,6 +93,18 @@ def test_a_second_failure_reaches_the_rank_but_does_not_extend_its_30_seconds(wo
     (answer,) = worker.handle(RankEnded(), 31)
     assert (answer.generation, answer.origin) == (3, Origin.NEW)
     assert "abort within 30" in answer.why_new and answer.is_late
+
+
+@pytest.mark.parametrize(
+    ("reports", "is_busy"), [([], False), ([True], True), ([True, False], False)]
+)
+def test_the_gpu_of_a_late_rank_is_busy_only_if_it_last_said_so(worker, reports, is_busy):
+    worker.handle(stop(), 0)
+    for report in reports:
+        assert worker.handle(GpuDraining(report), 1) == []
+    worker.handle(Tick(), 30)
+    (answer,) = worker.handle(RankEnded(), 31)
+    assert answer.is_late and answer.is_gpu_busy == is_busy
 
 
 @pytest.mark.parametrize("quiesce", [0.5, 6, 45, 120, 3600])

@@ -35,9 +35,11 @@ def disconnect(stage):
     stage.wait(LIMITS.corroboration_seconds)
 
 
-def leave(stage, late=()):
+def leave(stage, late=(), *, is_gpu_busy=True):
     stage.processes = dict.fromkeys(stage.ranks, (Origin.KEPT, ""))
-    stage.processes |= dict.fromkeys(late, (Origin.NEW, "it did not leave its step", True))
+    stage.processes |= dict.fromkeys(
+        late, (Origin.NEW, "it did not leave its step", True, is_gpu_busy)
+    )
     stage.answer()
 
 
@@ -64,4 +66,10 @@ def test_otherwise_all_communicators_are_aborted_and_no_gpu_is_blamed(stage, tro
     trouble(stage)
     assert stage.sent(Quiesce)[-1].abort_all
     leave(stage, stage.ranks[:late])
+    assert not stage.sent(Fence) and stage.plan.generation == 2
+
+
+def test_a_late_rank_whose_gpu_has_drained_is_replaced_without_blame(stage):
+    deadlock(stage)
+    leave(stage, stage.ranks[:1], is_gpu_busy=False)
     assert not stage.sent(Fence) and stage.plan.generation == 2
