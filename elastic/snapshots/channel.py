@@ -118,6 +118,12 @@ class Keep(Message, frozen=True, tag="Keep"):
     loaded: SnapshotId
 
 
+class DropOlder(Message, frozen=True, tag="DropOlder"):
+    """A request from a rank of `generation` to free the snapshots that only a rollback needs."""
+
+    generation: int
+
+
 class Describe(Message, frozen=True, tag="Describe"):
     """A reader's request for a snapshot shard's checksums, and optionally for its index.
 
@@ -213,6 +219,7 @@ Request = (
     | CopySlot
     | Release
     | Keep
+    | DropOlder
     | Describe
     | ReadBlocks
     | Verify

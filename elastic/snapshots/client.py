@@ -25,6 +25,7 @@ from everstep.elastic.snapshots.channel import (
     CopyRate,
     Describe,
     Done,
+    DropOlder,
     FinalizeSlot,
     FindRoute,
     GetCopyRate,
@@ -160,6 +161,13 @@ class SnapshotWriter:
                 f"The snapshot slot must be 0 to {MOST_SLOTS - 1}, but it is {number}."
             )
         return SlotId(self._generation, self._rank, number)
+
+
+def drop_older(server: str, token: str, generation: int) -> None:
+    """Have this node's agent free the snapshots that it only keeps for a rollback."""
+    with closing(Channel.connect_locally(server, token)) as agent:
+        agent.send(DropOlder(generation))
+        agent.answer(Done)
 
 
 def copy_rate_of(server: str, token: str) -> CopyRate:

@@ -48,6 +48,7 @@ from everstep.elastic.snapshots.channel import (
     CopySlot,
     Describe,
     Done,
+    DropOlder,
     Failure,
     FinalizeSlot,
     FindRoute,
@@ -352,6 +353,9 @@ class SnapshotServer:
                 case Keep():
                     self.keep(request.generation, request.loaded)
                     channel.send(Done())
+                case DropOlder():
+                    self._drop_older(request.generation)
+                    channel.send(Done())
                 case Describe():
                     self._describe(channel, request)
                 case ReadBlocks():
@@ -495,12 +499,17 @@ class SnapshotServer:
         """Allocate a buffer, if need be in place of the snapshots that are kept for a rollback."""
         with suppress(OSError):
             return _allocate(slot, size, self._node)
-        # Shards grow when a job shrinks. No other thread tries again before the memory is free.
+        # Shards grow when a job shrinks.
+        self._drop_older(slot.generation)
+        return _allocate(slot, size, self._node)
+
+    def _drop_older(self, generation: int) -> None:
+        """Drop the snapshots for a rollback. No thread returns before their memory is free."""
         with self._lock:
+            self._shards.admit(generation)
             self._shards.drop_older()
             self._unused += self._take_unused()
         self._free_unused()
-        return _allocate(slot, size, self._node)
 
     def _may_reuse(self, descriptor: int, size: int) -> bool:
         file = os.fstat(descriptor)

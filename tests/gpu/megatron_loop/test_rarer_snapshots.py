@@ -93,6 +93,38 @@ def test_a_job_does_without_snapshots_only_while_it_is_too_small_for_them(tmp_pa
     assert "2 copies of the state" in everstep("status", job.run.directory).output
 
 
+def leave_half_a_snapshot_free():
+    """A patch: after a failure, that is all the memory beside the snapshots that exist."""
+    from everstep.elastic.snapshots import host_memory
+    from everstep.elastic.snapshots.allocated import allocated
+    from everstep.trainer.megatron_loop.snapshots.snapshot_memory import SnapshotMemory
+
+    def exchange(memory, size, plain=SnapshotMemory._exchange_sizes):
+        plain(memory, size)
+        if memory._assignment.snapshots.restore:
+            server = memory._assignment.snapshots.servers[0]
+            total = sum(allocated(server)) + size // 2
+            host_memory.room = lambda: total - sum(allocated(server))
+
+    SnapshotMemory._exchange_sizes = exchange
+
+
+@pytest.mark.chaos
+def test_a_job_frees_its_rollback_copies_before_it_gives_up_snapshots(tmp_path):
+    job = run_job(
+        tmp_path,
+        SMALL,
+        "--train-iters 24 --save saved --save-interval 99",
+        gpus=1,
+        faults=[kill(20, "backward", heal_at_step=0)],
+        settings=[*bad_data.ROLLBACK, "rerun.rollback_steps=1"],
+        patches=[leave_half_a_snapshot_free],
+        transformer_engine=True,
+    )
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert len(buffers_by_plan(job)) == 2 and not job.entries("no_snapshots")
+
+
 def run_out_of_memory_at_pause():
     """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
     from everstep.trainer.megatron_loop.rank.steps import PAUSE, Steps

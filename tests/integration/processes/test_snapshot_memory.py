@@ -278,6 +278,19 @@ def test_an_older_snapshot_stays_on_both_nodes_until_a_new_one_needs_its_memory(
     assert nodes.steps() == [[2], [0, 2]]
 
 
+def test_only_a_current_rank_can_have_the_older_snapshots_freed(nodes: Nodes) -> None:
+    writer = nodes.writer()
+    for step in range(SLOTS):
+        take(writer, step)
+    writer.release(2, older=(0,))
+    for server in nodes.servers:
+        server.keep(2, SnapshotId(1, 2))
+    client.drop_older(nodes.addresses[0], TOKEN, 2)
+    with pytest.raises(ConnectionError, match="generation 1 is over"):
+        client.drop_older(nodes.addresses[1], TOKEN, 1)
+    assert nodes.steps() == [[2], [0, 2]]
+
+
 def test_too_little_memory_is_refused_and_is_no_lost_connection(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

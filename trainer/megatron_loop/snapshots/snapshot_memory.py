@@ -8,6 +8,7 @@ from typing import Final
 
 from everstep.elastic.snapshots import host_memory
 from everstep.elastic.snapshots.allocated import allocated
+from everstep.elastic.snapshots.client import drop_older
 from everstep.elastic.snapshots.commits import MOST_SLOTS, SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.ntp.layout.groups import Coordinate
@@ -53,15 +54,31 @@ class SnapshotMemory:
     def agree(self, bytes_of_rank: int) -> Slots:
         """Return the buffers that fit on every node. All ranks call this before any allocates."""
         self._exchange_sizes(bytes_of_rank)
-        slots = Slots(SLOTS, SLOTS)
+        slots = self._agree_on_slots()
+        if not slots.later and self.older_every:
+            # A rollback can load a checkpoint instead. Without snapshots, every failure would.
+            self._drop_older()
+            slots = self._agree_on_slots()
+        if pinned_buffers.OF_PROCESS.count > slots.later < SLOTS:
+            pinned_buffers.release()
+        return slots
+
+    def _agree_on_slots(self) -> Slots:
+        slots, self.problem = Slots(SLOTS, SLOTS), ""
         if self._checks and host_memory.room() < SLOTS * self._slot_bytes:
             held, idle = allocated(self._assignment.snapshots.servers[self._node])
             slots = host_memory.slots_for(self._slot_bytes, host_memory.room() + idle, held)
             self._explain(slots.later, held + idle)
-        slots = Slots(*self._fewest(slots))
-        if pinned_buffers.OF_PROCESS.count > slots.later < SLOTS:
-            pinned_buffers.release()
-        return slots
+        return Slots(*self._fewest(slots))
+
+    def _drop_older(self) -> None:
+        """Free the older snapshots on all nodes, because a rollback would need every shard."""
+        assignment = self._assignment
+        if self._checks:
+            server = assignment.snapshots.servers[self._node]
+            drop_older(server, assignment.spec.token, assignment.plan.generation)
+        # Simulated nodes share their memory, so none may measure it yet.
+        self._votes.cast("older snapshots dropped").result()
 
     def agree_after_release(self, wanted: int) -> int:
         """Wait until the loaded snapshot is freed, and return how many of `wanted` buffers fit.
