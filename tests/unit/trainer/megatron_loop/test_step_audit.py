@@ -1,6 +1,8 @@
 """The counts of a first step on fewer replicas show whether it had its share of the batch."""
 
+import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -43,3 +45,28 @@ def test_a_right_step_has_no_problem(changed):
 def test_the_problem_says_what_differs(monkeypatch, changed, said):
     monkeypatch.setattr(audit, "current", replace(RIGHT, **changed))
     assert said in audit.problem()
+
+
+@pytest.mark.parametrize(
+    ("replicas", "name", "members", "is_across"),
+    [
+        (2, "undefined", [0, 1, 2, 3], True),
+        (2, "undefined", [0, 2], True),
+        (2, "undefined", [0, 1], False),
+        (1, "undefined", [0, 1], True),
+        (1, "undefined", [0], True),
+        (1, "TENSOR_MODEL_PARALLEL_GROUP", [0, 1], False),
+    ],
+)
+def test_a_group_across_tp2_replicas_is_recognized_by_its_members(
+    monkeypatch, replicas, name, members, is_across
+):
+    peers = SimpleNamespace(ranks=range(0, 2 * replicas, 2))
+    state = SimpleNamespace(get_data_parallel_group=lambda: peers)
+    monkeypatch.setitem(sys.modules, "megatron.core", SimpleNamespace(parallel_state=state))
+    monkeypatch.setattr(audit.dist, "get_process_group_ranks", lambda group: group.ranks)
+    monkeypatch.setattr(audit.dist, "get_world_size", lambda: 2 * replicas)
+    monkeypatch.setattr(audit.dist, "all_reduce", lambda tensor, group: None)
+    found, group = replace(RIGHT), SimpleNamespace(group_desc=name, ranks=members)
+    found.watch_loss(lambda: audit.dist.all_reduce(None, group=group))
+    assert any(found.problems()) == is_across

@@ -98,9 +98,26 @@ class Audit:
 
     def _watched(self, name: str) -> Any:
         def note(call: Call) -> Any:
-            group: Any = call.arguments.get("group")
-            if group in (None, dist.group.WORLD) or "DATA_PARALLEL" in group.group_desc:
+            if _joins_replicas(call.arguments.get("group")):
                 self.collective = name
             return call()
 
         return wrap(getattr(dist, name), note)
+
+
+def _joins_replicas(group: Any) -> bool:
+    """Return whether a group has ranks of several replicas, or may have at the job's full size."""
+    from megatron.core import parallel_state
+
+    if group == dist.GroupMember.NON_GROUP_MEMBER:
+        return False
+    if group in (None, dist.group.WORLD) or "DATA_PARALLEL" in group.group_desc:
+        return True
+    members = set(dist.get_process_group_ranks(group))
+    peers = set(dist.get_process_group_ranks(parallel_state.get_data_parallel_group()))
+    if len(peers) > 1:
+        return len(members & peers) > 1
+    # With one replica left, a group across replicas has shrunk to this rank or to the whole world.
+    # A TP group may look the same, but Megatron names its own.
+    is_megatrons = "_GROUP" in group.group_desc
+    return not is_megatrons and len(members) in (1, dist.get_world_size())

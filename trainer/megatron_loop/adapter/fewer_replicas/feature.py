@@ -84,6 +84,7 @@ FEWER_REPLICAS: Final = Feature(
         "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
         *in_module(
             "megatron.core.parallel_state",
+            "get_data_parallel_group",
             "get_data_parallel_rank",
             "get_data_parallel_world_size",
             "get_pipeline_model_parallel_world_size",
