@@ -9,6 +9,7 @@ from rich.console import Group
 from rich.table import Column, Table
 from rich.text import Text
 
+from everstep.elastic.protocol.recovery_checks import Outcome
 from everstep.trainer.verify.report import Report, Result, Row, Trial
 
 TITLES: Final = {
@@ -41,10 +42,13 @@ def render(report: Report) -> Group:
 
 
 def _finding(row: Row) -> Text:
+    own_check = row.recovery_checked
+    if row.result is Result.DIFFERS and own_check == Outcome.VERIFIED:
+        own_check = "missed this"
     lines = [
         row.first_difference and f"First difference: {row.first_difference}",
         row.details.partition("\n")[0],
-        row.recovery_checked and f"Recovery's own check: {row.recovery_checked.replace('_', ' ')}",
+        own_check and f"Recovery's own check: {own_check.replace('_', ' ')}",
     ]
     result = row.result.replace("_", " "), "bold" if row.result.is_safe else "bold red"
     return Text.assemble(result, *(f"\n{line}" for line in lines if line))

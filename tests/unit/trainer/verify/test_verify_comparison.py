@@ -150,7 +150,7 @@ def report(costs):
 def test_the_table_shows_the_tensor_the_figures_and_the_verdict(capsys):
     Console(width=120).print(render(report({})))
     text = capsys.readouterr().out
-    for part in "fc.weight on rank 0", "1,024 MiB", "1.00x", "100.0 s", "own check: verified":
+    for part in "fc.weight on rank 0", "1,024 MiB", "1.00x", "100.0 s", "check: missed this":
         assert part in text
     assert "NOT SAFE: kill, new processes." in text
 
