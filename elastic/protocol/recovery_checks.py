@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from enum import StrEnum
 
 import msgspec
+from msgspec.structs import astuple
 
 
 class RecoveryKind(StrEnum):
@@ -39,14 +40,14 @@ class Outcome(StrEnum):
 
     VERIFIED = "verified"
     NOT_VERIFIED = "not_verified"
-    """The job is random or nondeterministic, so another check would prove nothing either."""
+    """The values prove nothing, as in a random job, and neither would another check."""
     POSTPONED = "postponed"
     """There was nothing to compare, so the next recovery of this kind is checked."""
     RETRIED = "retried"
     """The result differs, and new processes try again to find out why."""
     MISMATCH = "mismatch"
     OLD_RESULT_SUSPECT = "old_result_suspect"
-    """Two kinds of recovery agree with each other, but not with the GPUs before the failure."""
+    """Another kind of recovery, or a second step, contradicts the GPUs before the failure."""
 
 
 class StepResult(msgspec.Struct, frozen=True, array_like=True):
@@ -65,6 +66,15 @@ class Reentry(msgspec.Struct, frozen=True, array_like=True, order=True):
     has_warm_spare: bool = False
 
 
+class Dispute(msgspec.Struct, frozen=True, array_like=True):
+    """A step's `old` result from before a failure, and the `new` one that a snapshot gave twice."""
+
+    old: StepResult
+    new: StepResult
+    noise: float
+    """The difference between those two attempts, as a multiple of the tolerance."""
+
+
 class Check(msgspec.Struct, frozen=True, array_like=True):
     """A plan's request to check the recovery before any new step is committed."""
 
@@ -77,6 +87,13 @@ class Check(msgspec.Struct, frozen=True, array_like=True):
     """Set if the recovery is in place, which is then checked together with `kind`."""
     is_known_unproven: bool = False
     """Whether the known result follows a recovery in place that could not be checked."""
+    dispute: Dispute | None = None
+    """Set if `known` is of a second step, which is checked to settle this."""
+
+    @property
+    def digested(self) -> tuple[object, ...]:
+        """The values for the plan's digest, which stays that of 0.5 without a dispute."""
+        return astuple(self) if self.dispute else astuple(self)[:-1]
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):

@@ -147,6 +147,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         are unused, so that its workers compute the same digest.
         """
         values, known = astuple(self), self.__struct_fields__.index("check")
+        if self.check is not None:
+            values = *values[:known], self.check.digested, *values[known + 1 :]
         return values if any(values[known:]) else values[:known]
 
     @property

@@ -36,6 +36,12 @@ from everstep.elastic.planning.job_shape import (
     PlacementRules,
     megatron_shape,
 )
+from everstep.elastic.planning.megatron.verdicts import (
+    Evidence,
+    ask_for_second_step,
+    find_dispute,
+    judge,
+)
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -50,6 +56,7 @@ from everstep.elastic.protocol.messages import (
     NodeReport,
     PhaseDone,
     Quiesced,
+    RecoveryChecked,
     RecoveryPhase,
     ScriptEnded,
     ScriptRaised,
@@ -279,6 +286,19 @@ class MegatronStage:
         resumed = ResumedEntry(at=self.now, generation=plan.generation, step=step)
         if self._recorder is None and resumed not in self._journaled:
             self._journaled.add(resumed)
+
+    def check(self, result: StepResult) -> bool:
+        """The ranks judge a step, and return whether they stop. A second step has equal values."""
+        check, earlier = self.plan.snapshots.check, self.plan.snapshots.verdicts
+        seen, second_step = Evidence(result, "float32"), None
+        own, *others = judge(check, seen, earlier)
+        if dispute := find_dispute(check, seen, earlier, own):
+            self.commit(result.step)
+            own, second_step = ask_for_second_step(dispute, replace(result, step=result.step + 1))
+        for member in self.ranks[:2]:
+            checked = RecoveryChecked(self.plan.generation, member, (own, *others), second_step)
+            self.report(member.device.node, checked)
+        return own.stops_ranks
 
     def finalize(self, step: int) -> None:
         first = self.ranks[0]

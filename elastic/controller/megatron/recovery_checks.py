@@ -4,6 +4,7 @@ A snapshot is committed late, so after a failure the agents usually hold the sta
 an uncommitted step, and its result. The plan then loads the earlier state. A kind of recovery that
 gives another result is not used until the job's next start, and the next safer kind repeats the
 same step. A recovery in place is checked with each layout, and once more when a warm spare joins.
+Before the job gives up its snapshots, it checks a second step, whose result the ranks report.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ class RecoveryChecks:
         self._verdicts = {verdict.kind: verdict for verdict in latest.verdicts} if latest else {}
         self._command = latest.update if latest else None
         self._reported_in = self._stopped_in = 0
+        self._second_step: Check | None = None
+        """The check that the ranks of generation `_stopped_in` have asked for."""
 
     def why_not(self, kind: RecoveryKind) -> str:
         """Return why the job may not use this kind of recovery, or "" if it may."""
@@ -81,7 +84,7 @@ class RecoveryChecks:
         self._reported_in = generation = checked.generation
         own, *others = checked.verdicts
         if own.stops_ranks:
-            self._stopped_in = generation
+            self._stopped_in, self._second_step = generation, checked.second_step
         if own.stops_ranks and not self.why_not(own.kind):
             # The next attempt is not the same as this one.
             self._job.recoveries.forget_fruitless()
@@ -168,6 +171,10 @@ class RecoveryChecks:
         if is_unproven and check.reentry is None:
             return check, state
         known = {result.step: result for result in self._results_of(origin)}
+        doubt = self._verdicts.get(RecoveryKind.SAME_LAYOUT)
+        if doubt and doubt.stops_ranks and doubt.result:
+            # The ranks failed on their way to a second step. The disputed one would verify itself.
+            known.pop(doubt.result.step, None)
         earlier = newest_state(
             it
             for it in loadable
@@ -232,12 +239,20 @@ class RecoveryChecks:
     def _open_check(self, plan: Plan, state: State) -> Check | None:
         """Return the check of `plan`, if its step is still to be repeated after `state`."""
         check = _of(plan).check
+        if self._second_step is not None and plan.generation == self._stopped_in:
+            check = self._second_step
         if check is None or check.known is None or _of(plan).command != self._command:
             return None
+        known, is_last_resort = check.known, bool(self.why_not(RecoveryKind.SAME_LAYOUT))
+        if is_last_resort and check.dispute is not None:
+            # The second step followed a wrong one, so a checkpoint can only reproduce the first.
+            known = check.dispute.old
+            check = replace(check, known=known, dispute=None)
+        if state.step >= known.step:
+            return None
         # Other steps before it would blur the result, so only the last resort may train them.
-        if self.why_not(RecoveryKind.SAME_LAYOUT):
-            return check if state.step < check.known.step else None
-        return check if state.step + 1 == check.known.step else None
+        is_next = all(plan.skips(step) for step in range(state.step + 1, known.step))
+        return check if is_next or is_last_resort else None
 
     def _is_reliable(self, plan: Plan) -> bool:
         """Return whether a plan's results are those of the present command under torchrun."""

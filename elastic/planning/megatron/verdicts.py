@@ -7,6 +7,9 @@ is the fault of the recovery.
 That rule cannot judge a recovery in place, where a wrapper that is applied once more on each entry
 gives a new value each time. It is compared with new processes instead, and its result never counts
 against a layout or the snapshots.
+
+Nor is the rule enough to give up the snapshots, because the known result may be the last work of a
+failing GPU. The new ranks therefore compute a second step, which the next ones must reproduce.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.protocol.recovery_checks import (
     Check,
+    Dispute,
     Outcome,
     RecoveryKind,
     Reentry,
@@ -41,12 +45,22 @@ TOLERANCES: Final = {
     "fp4": Tolerance(5e-2, 2e-1),
 }
 """By the lowest precision in which the job multiplies matrices."""
+OTHER_MASKS: Final = Tolerance(5e-2, 3e-1)
+"""What other dropout masks may explain."""
+LOSS_IN_PLACE: Final = 1 / 4
+"""The share of the loss's tolerance that is left for nondeterministic kernels in one layout."""
+LAST_BITS: Final = 1e-6
+"""The relative difference that is allowed even in a job that seems deterministic."""
+
 NOISE: Final = 1 / 20
 """A difference is noise if two runs that should be equal differ by this fraction of it."""
 NOISE_IN_PLACE: Final = 1 / 4
 """The same for a recovery in place, where a false alarm only makes recoveries slower."""
-OTHER_MASKS: Final = Tolerance(5e-2, 3e-1)
-"""What other dropout masks may explain. Beyond that, new processes must confirm the result."""
+NOISE_OF_MASKS: Final = 1 / 2
+"""The same for a difference beyond `OTHER_MASKS`, and two runs with different masks."""
+NOISE_IN_SECOND_STEP: Final = 1 / 100
+"""The same for a second step, where a false alarm costs committed steps."""
+
 _SHARED_DEFECT: Final = Verdict(RecoveryKind.IN_PLACE, Outcome.POSTPONED, "new processes fail too")
 
 
@@ -55,30 +69,68 @@ class Evidence(NamedTuple):
 
     result: StepResult
     precision: str
-    why_random: str = ""
-    """The reason why even a correct recovery may give another result, such as dropout."""
+    why_other_masks: str = ""
+    """The reason why this layout draws other random numbers, which explains `OTHER_MASKS`."""
+    why_other_data: str = ""
+    """The reason why the step may have had another batch, which explains any difference."""
     defect: str = ""
     """Something that is wrong whatever the result is, such as microbatches that never ran."""
 
+    @property
+    def tolerance(self) -> Tolerance:
+        """The differences that a correct recovery may show on the same batch."""
+        return OTHER_MASKS if self.why_other_masks else TOLERANCES[self.precision]
 
-def differs(check: Check, result: StepResult, precision: str) -> bool:
-    """Return whether `result` is further from the known one than rounding explains."""
-    return check.known is not None and _distance(check.known, result, precision) > 1
+    def agrees_with(self, other: StepResult) -> bool:
+        """Return whether the result is within that tolerance of an `other` one."""
+        return _distance(other, self.result, self.tolerance) <= 1
+
+
+class _Finding(NamedTuple):
+    outcome: Outcome
+    reason: str
+    cleared: Sequence[RecoveryKind] = ()
+    """The other kinds whose mismatch this finding replaces."""
 
 
 def judge(
     check: Check, seen: Evidence, earlier: Sequence[Verdict], *, is_trusted: bool = False
 ) -> tuple[Verdict, ...]:
     """Return the verdict on a recovery, followed by what that means for other kinds."""
-    on_processes = next((it for it in earlier if it.kind is RecoveryKind.IN_PLACE), None)
-    on_layouts = [it for it in earlier if it is not on_processes]
-    verdicts = _on_layout(check, seen, on_layouts, is_trusted)
+    in_place = next((it for it in earlier if it.kind is RecoveryKind.IN_PLACE), None)
+    verdicts = _on_layout(check, seen, earlier, is_trusted)
     if check.reentry is not None:
-        own = _in_place(check, seen, on_processes.covers if on_processes else ())
+        own = _in_place(check, seen, in_place.covers if in_place else ())
         return (own,) if own.stops_ranks or check.kind is own.kind else (*verdicts, own)
-    if on_processes is not None and on_processes.outcome is Outcome.RETRIED:
-        return _in_new_processes(check, seen, verdicts, on_processes)
+    if in_place is not None and in_place.outcome is Outcome.RETRIED:
+        return _in_new_processes(check, seen, verdicts, in_place)
     return verdicts
+
+
+def find_dispute(
+    check: Check, seen: Evidence, earlier: Sequence[Verdict], verdict: Verdict
+) -> Dispute | None:
+    """Return what a second step must settle before `verdict` rules out snapshots, if anything."""
+    if (verdict.kind, verdict.outcome) != (RecoveryKind.SAME_LAYOUT, Outcome.MISMATCH):
+        return None
+    if check.known is None or check.dispute is not None or seen.defect:
+        return None
+    rounding = TOLERANCES[seen.precision]
+    if math.isinf(_distance(check.known, seen.result, rounding)):
+        # Training must not continue from a NaN, or from a batch with other tokens.
+        return None
+    first = _failed_attempts(earlier, seen.result.step)[check.kind]
+    return Dispute(check.known, seen.result, _distance(first, seen.result, rounding))
+
+
+def ask_for_second_step(dispute: Dispute, result: StepResult) -> tuple[Verdict, Check]:
+    """Return the verdict and the next plan's check, given the `result` of the second step."""
+    reason = (
+        f"{_comparison(dispute.old, dispute.new)}, but the failing GPU may have computed the old "
+        f"values wrongly, so iteration {result.step + 1} is checked too"
+    )
+    kind = RecoveryKind.SAME_LAYOUT
+    return Verdict(kind, Outcome.RETRIED, reason), Check(kind, result, dispute=dispute)
 
 
 def judge_restore(
@@ -94,6 +146,125 @@ def judge_restore(
     return (verdict, _SHARED_DEFECT) if is_shared else (verdict,)
 
 
+# Layouts, snapshots and checkpoints.
+
+
+def _on_layout(
+    check: Check, seen: Evidence, earlier: Sequence[Verdict], is_trusted: bool
+) -> tuple[Verdict, ...]:
+    """Return the verdict on `check.kind`, followed by any that withdraw `earlier` mismatches."""
+    if check.dispute and check.kind is RecoveryKind.SAME_LAYOUT and check.reentry is None:
+        return (_on_second_step(check, seen),)
+    outcome, reason, cleared = _finding(check, seen, _failed_attempts(earlier, seen.result.step))
+    verdict = Verdict(check.kind, outcome, reason, None if seen.defect else seen.result)
+    if is_trusted and verdict.stops_ranks:
+        reason += "; training continues, because megatron.protection is trusted"
+        verdict = Verdict(check.kind, Outcome.NOT_VERIFIED, reason)
+    return verdict, *(Verdict(kind, outcome, reason) for kind in cleared)
+
+
+def _failed_attempts(earlier: Sequence[Verdict], step: int) -> dict[RecoveryKind, StepResult]:
+    """Return the results with which new processes have failed the check of `step`."""
+    return {
+        verdict.kind: verdict.result
+        for verdict in earlier
+        if verdict.stops_ranks and verdict.kind is not RecoveryKind.IN_PLACE
+        if verdict.result and verdict.result.step == step
+    }
+
+
+def _finding(check: Check, seen: Evidence, attempts: dict[RecoveryKind, StepResult]) -> _Finding:
+    known = check.known
+    if seen.defect:
+        return _Finding(Outcome.MISMATCH, seen.defect)
+    if known is None:
+        why = "no uncommitted step with a reliable result was left to repeat"
+        return _Finding(Outcome.POSTPONED, why)
+    if not seen.agrees_with(known):
+        return _explain_difference(check, known, seen, attempts)
+    found = _comparison(known, seen.result)
+    if why := seen.why_other_masks or seen.why_other_data:
+        return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {why}")
+    if check.has_other_layout and not known.grad_norm:
+        why = "only --clip-grad gives a gradient norm"
+        return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {why}")
+    return _Finding(Outcome.VERIFIED, found)
+
+
+def _explain_difference(
+    check: Check, known: StepResult, seen: Evidence, attempts: dict[RecoveryKind, StepResult]
+) -> _Finding:
+    """Find out why a result is not the `known` one. The recovery is the last to be blamed."""
+    found = _comparison(known, seen.result)
+    others = {kind: result for kind, result in attempts.items() if kind is not check.kind}
+    alike = [kind for kind, result in others.items() if seen.agrees_with(result)]
+    # Both smaller layouts have fewer full replicas, and may scale the gradients equally wrongly.
+    is_smaller = check.kind in (RecoveryKind.REDUCED_TP, RecoveryKind.FEWER_REPLICAS)
+    is_gross = _distance(known, seen.result, OTHER_MASKS) > 1
+    if alike and not (is_smaller and is_gross):
+        why = (
+            "two kinds of recovery agree on that, so either the failing GPU computed wrongly, or "
+            "the script has a fault that both share (everstep verify tells which)"
+        )
+        return _Finding(Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}", alike)
+    if check.kind is RecoveryKind.CHECKPOINT:
+        return _after_checkpoint(known, seen, others)
+    if seen.why_other_data:
+        return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {seen.why_other_data}")
+    has_overflowed = seen.precision == "float16" and not math.isfinite(seen.result.grad_norm)
+    if has_overflowed and check.has_other_layout:
+        return _Finding(Outcome.POSTPONED, f"iteration {known.step + 1} overflowed in float16")
+    if check.kind not in attempts:
+        return _Finding(Outcome.RETRIED, found)
+
+    results = known, attempts[check.kind], seen.result
+    if _differ_alike(*results, seen.tolerance, NOISE):
+        return _Finding(Outcome.MISMATCH, found)
+    # In another layout the second attempt draws other masks, whether or not a flag shows dropout.
+    if check.has_other_layout and _differ_alike(*results, OTHER_MASKS, NOISE_OF_MASKS):
+        return _Finding(Outcome.MISMATCH, found)
+    why = "the first attempt had yet other values, so the job is not deterministic"
+    return _Finding(Outcome.NOT_VERIFIED, f"{found}, but {why}")
+
+
+def _after_checkpoint(
+    known: StepResult, seen: Evidence, others: dict[RecoveryKind, StepResult]
+) -> _Finding:
+    """Kernels drift over the steps since a checkpoint, so being much closer upholds a mismatch."""
+    distance = _distance(known, seen.result, seen.tolerance)
+    cleared = [
+        kind
+        for kind, result in others.items()
+        if distance > NOISE * _distance(known, result, seen.tolerance)
+    ]
+    if others and not cleared:
+        why = "which is much closer than from the snapshot"
+    else:
+        why = "so a resume from the checkpoint does not reproduce it either"
+    return _Finding(Outcome.NOT_VERIFIED, f"{_comparison(known, seen.result)}, {why}", cleared)
+
+
+def _on_second_step(check: Check, seen: Evidence) -> Verdict:
+    """Judge the snapshots by a step whose known result comes from healthy GPUs."""
+    known, dispute = check.known, check.dispute
+    assert known is not None and dispute is not None
+    # State that snapshots lack has had only one step to change, so only the job's noise is allowed.
+    share = min(1.0, dispute.noise / NOISE_IN_SECOND_STEP)
+    tolerance = Tolerance(*(max(LAST_BITS, share * it) for it in TOLERANCES[seen.precision]))
+    found = _comparison(dispute.old, dispute.new)
+    if _distance(known, seen.result, tolerance) > 1:
+        reason = f"{found}, and {_comparison(known, seen.result)}"
+        return Verdict(check.kind, Outcome.MISMATCH, reason, dispute.new)
+    why = (
+        f"iteration {known.step + 1} repeats correctly, so either the failing GPU computed "
+        "wrongly, or the script has unregistered state that rarely changes"
+    )
+    return Verdict(check.kind, Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}")
+
+
+# Recoveries in place.
+
+
 def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Verdict:
     """Judge processes that have run the script before. In doubt, new ones repeat the step."""
     kind, known, reentry = RecoveryKind.IN_PLACE, check.known, check.reentry
@@ -103,11 +274,9 @@ def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Ver
     outcome, reason, _ = _finding(check, seen, {})
     if known is None or outcome is Outcome.POSTPONED:
         return Verdict(kind, outcome, reason, None, covered)
-    is_blurred = check.has_other_layout and seen.why_random
-    if (
-        _apart(known, seen.result, OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen))
-        > 1
-    ):
+    is_blurred = check.has_other_layout and (seen.why_other_masks or seen.why_other_data)
+    tolerance = OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen)
+    if _distance(known, seen.result, tolerance) > 1:
         outcome, reason = Outcome.RETRIED, _comparison(known, seen.result)
     elif check.is_known_unproven:
         why = "but the processes that computed it before had not been checked either"
@@ -127,100 +296,48 @@ def _in_new_processes(
     def found(outcome: Outcome, clause: str) -> Verdict:
         return Verdict(attempt.kind, outcome, f"{attempt.reason}, {clause}", None, attempt.covers)
 
-    known, theirs, outcome = check.known, attempt.result, verdicts[0].outcome
     if seen.defect:
         return *verdicts, _SHARED_DEFECT
     mismatch = found(Outcome.MISMATCH, "which new processes did not reproduce")
-    if known is None or theirs is None or theirs.step != seen.result.step:
+    if check.known is None or attempt.result is None or attempt.result.step != seen.result.step:
         return *verdicts, mismatch
     tolerance = _in_place_tolerance(check, seen)
-    apart, noise = (_apart(it, seen.result, tolerance) for it in (theirs, known))
-    if apart <= 1:
-        return *verdicts, found(Outcome.VERIFIED, "and so it has in new processes")
-    if not verdicts[0].stops_ranks and apart * NOISE_IN_PLACE <= noise:
+    from_attempt = _distance(attempt.result, seen.result, tolerance)
+    from_known = _distance(check.known, seen.result, tolerance)
+    if from_attempt <= 1:
+        return *verdicts, found(Outcome.NOT_VERIFIED, "but new processes give the same values")
+    if not verdicts[0].stops_ranks and from_known >= NOISE_IN_PLACE * from_attempt:
         why = "but new processes do not reproduce the step either"
         return *verdicts, found(Outcome.NOT_VERIFIED, why)
-    if check.is_known_unproven and noise > 1:
+    if check.is_known_unproven and from_known > 1:
         why = "the known result followed an unchecked recovery in place, and may be wrong too"
         return Verdict(check.kind, Outcome.POSTPONED, why), mismatch
-    # One more attempt shows whether the job is deterministic.
-    return verdicts if outcome is Outcome.RETRIED else (*verdicts, mismatch)
+    if verdicts[0].outcome is Outcome.RETRIED:
+        # One more attempt shows whether the job is deterministic.
+        return verdicts
+    return *verdicts, mismatch
 
 
 def _in_place_tolerance(check: Check, seen: Evidence) -> Tolerance:
-    """In the same layout, a forward pass rounds as before, so even a small loss term shows."""
+    """In the same layout, a forward pass rounds much as before, so a small loss term shows."""
     tolerance = TOLERANCES[seen.precision]
-    return (
-        tolerance if check.has_other_layout else tolerance._replace(loss=TOLERANCES["float32"].loss)
-    )
+    if check.has_other_layout or seen.precision == "float32":
+        return tolerance
+    return tolerance._replace(loss=LOSS_IN_PLACE * tolerance.loss)
 
 
-def _on_layout(
-    check: Check, seen: Evidence, earlier: Sequence[Verdict], is_trusted: bool
-) -> tuple[Verdict, ...]:
-    """Return the verdict on `check.kind`, followed by any that withdraw `earlier` mismatches."""
-    attempts = {
-        verdict.kind: verdict.result
-        for verdict in earlier
-        if verdict.stops_ranks and verdict.result and verdict.result.step == seen.result.step
-    }
-    outcome, reason, withdrawn = _finding(check, seen, attempts)
-    verdict = Verdict(check.kind, outcome, reason, None if seen.defect else seen.result)
-    if is_trusted and verdict.stops_ranks:
-        reason += "; training continues, because megatron.protection is trusted"
-        verdict = Verdict(check.kind, Outcome.NOT_VERIFIED, reason)
-    return verdict, *(Verdict(kind, outcome, reason) for kind in withdrawn)
+# Comparing results.
 
 
-def _finding(
-    check: Check, seen: Evidence, attempts: dict[RecoveryKind, StepResult]
-) -> tuple[Outcome, str, list[RecoveryKind]]:
-    known, result, precision = check.known, seen.result, seen.precision
-    if seen.defect:
-        return Outcome.MISMATCH, seen.defect, []
-    if known is None:
-        return (
-            Outcome.POSTPONED,
-            "no uncommitted step with a reliable result was left to repeat",
-            [],
-        )
-    found, distance = _comparison(known, result), _distance(known, result, precision)
-    if distance <= 1 and not known.grad_norm and check.has_other_layout:
-        return Outcome.NOT_VERIFIED, f"{found}, but only --clip-grad gives a gradient norm", []
-    if distance <= 1 and not seen.why_random:
-        return Outcome.VERIFIED, found, []
-
-    others = {kind: theirs for kind, theirs in attempts.items() if kind is not check.kind}
-    if alike := [kind for kind in others if _distance(others[kind], result, precision) <= 1]:
-        why = (
-            "two kinds of recovery agree on that, so either the failing GPU computed wrongly, or "
-            "the script has a fault that both share (everstep verify tells which)"
-        )
-        return Outcome.OLD_RESULT_SUSPECT, f"{found}; {why}", alike
-    if check.kind is RecoveryKind.CHECKPOINT:
-        # Kernels drift apart over the steps since the checkpoint, so being much closer is enough.
-        kinds = [k for k in others if distance > NOISE * _distance(known, others[k], precision)]
-        if others and not kinds:
-            return Outcome.VERIFIED, found, []
-        why = "so a resume from the checkpoint does not reproduce it either"
-        return Outcome.NOT_VERIFIED, f"{found}, {why}", kinds
-    if seen.why_random:
-        return Outcome.NOT_VERIFIED, f"{found}, but {seen.why_random}", []
-    if precision == "float16" and not math.isfinite(result.grad_norm) and check.has_other_layout:
-        return Outcome.POSTPONED, f"iteration {known.step + 1} overflowed in float16", []
-    if (first := attempts.get(check.kind)) is None:
-        return Outcome.RETRIED, found, []
-    if _distance(first, result, precision) > NOISE * distance:
-        why = "the first attempt had yet other values, so the job is not deterministic"
-        return Outcome.NOT_VERIFIED, f"{found}, but {why}", []
-    return Outcome.MISMATCH, found, []
+def _differ_alike(
+    known: StepResult, first: StepResult, second: StepResult, tolerance: Tolerance, noise: float
+) -> bool:
+    """Return whether two attempts miss the known result, and are much closer to each other."""
+    distance = _distance(known, second, tolerance)
+    return distance > 1 and _distance(first, second, tolerance) <= noise * distance
 
 
-def _distance(known: StepResult, result: StepResult, precision: str) -> float:
-    return _apart(known, result, TOLERANCES[precision])
-
-
-def _apart(known: StepResult, result: StepResult, tolerance: Tolerance) -> float:
+def _distance(known: StepResult, result: StepResult, tolerance: Tolerance) -> float:
     """Return the largest difference between two results, as a multiple of its tolerance."""
     if known.tokens != result.tokens:
         return math.inf

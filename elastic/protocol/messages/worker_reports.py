@@ -11,7 +11,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.recovery_checks import StepResult, Verdict
+from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
 from everstep.elastic.protocol.session import StepProgress
 from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.protocol.topology import Member
@@ -297,6 +297,8 @@ class RecoveryChecked(msgspec.Struct, frozen=True, tag="RecoveryChecked", array_
     generation: int
     member: Member
     verdicts: tuple[Verdict, ...]
+    second_step: Check | None = None
+    """The check that the next plan should make instead of repeating this one."""
 
 
 class Left(msgspec.Struct, frozen=True, tag="Left", array_like=True):

@@ -21,9 +21,33 @@ def outcomes(job):
 def test_a_script_with_hidden_state_starts_again_as_under_torchrun(stock, tmp_path):
     flags = SMALL, "--save saved --save-interval 100"
     job = run_job(tmp_path, *flags, gpus=1, faults=KILL, **SCRIPT)
-    assert outcomes(job) == ["same_layout retried", "same_layout mismatch", "checkpoint verified"]
+    retries = ["same_layout retried"] * 2
+    assert outcomes(job) == [*retries, "same_layout mismatch", "checkpoint verified"]
     assert "failed its check" in job.entries("no_snapshots")[0]["reason"]
     check_same_bits(job, stock(*flags, ranks=1, **SCRIPT))
+
+
+def report_wrong_losses_at_first():
+    """A patch: the loss is 5% too high until the first failure."""
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+
+    def log(steps, step, logged, plain=Steps.step_logged):
+        if steps._assignment.snapshots.restore is None:
+            for loss in logged.losses.values():
+                loss.mul_(1.05)
+        plain(steps, step, logged)
+
+    Steps.step_logged = log
+
+
+@pytest.mark.chaos
+def test_a_wrong_loss_before_a_failure_costs_no_step_and_no_snapshots(tmp_path):
+    faults = [kill(3, "optimizer", heal_at_step=0)]
+    patches = [report_wrong_losses_at_first]
+    job = run_job(tmp_path, SMALL, faults=faults, patches=patches, transformer_engine=True)
+    assert outcomes(job)[-1] == "same_layout old_result_suspect", job.run.output
+    assert (job.run.summary["outcome"], job.run.summary["lost_steps"]) == ("completed", 0)
+    assert "is verified" not in job.run.output and not job.entries("no_snapshots")
 
 
 def test_a_script_that_changes_with_each_run_gets_new_processes_and_loses_no_step(

@@ -62,6 +62,29 @@ def test_half_a_batch_is_never_committed(tmp_path, flags, patches, reason):
     assert [line["step"] for line in job.run.steps] in ([0], [0, 1])
 
 
+def double_the_gradients():
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import _Step
+
+    _Step.ratio = property(lambda step, plain=_Step.ratio.fget: 2 * plain(step))
+
+
+@pytest.mark.parametrize(
+    ("patches", "outcomes"),
+    [([], ["not_verified"]), ([double_the_gradients], ["retried", "mismatch"])],
+    ids=["correct", "doubled"],
+)
+def test_dropout_does_not_excuse_doubled_gradients(tmp_path, patches, outcomes):
+    job = run_with_guests(
+        tmp_path,
+        f"{JOB} --hidden-dropout 0.1",
+        faults=[LOSS],
+        patches=patches,
+        settings=["cluster.return_timeout_seconds=1"],
+    )
+    assert [it for kind, it in verdicts(job) if kind == "fewer_replicas"] == outcomes
+    assert (job.run.summary["outcome"] == "completed") == (not patches)
+
+
 @pytest.mark.parametrize("bug", [added_after_the_scripts_mask, added_twice])
 def test_a_guest_with_wrong_gradients_is_dropped_and_frozen_rows_stay(stock, tmp_path, bug):
     flags = f"{JOB} --tensor-model-parallel-size 2 --habit=frozen_rows"
@@ -69,7 +92,7 @@ def test_a_guest_with_wrong_gradients_is_dropped_and_frozen_rows_stay(stock, tmp
     assert verdicts(job) == [
         ("in_place", "retried"),
         ("reduced_tp", "retried"),
-        ("in_place", "verified"),
+        ("in_place", "not_verified"),
         ("reduced_tp", "mismatch"),
         ("fewer_replicas", "verified"),
     ], job.run.output

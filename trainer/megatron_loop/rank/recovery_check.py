@@ -10,13 +10,20 @@ from collections.abc import Callable
 
 import msgspec
 
-from everstep.elastic.planning.megatron.verdicts import Evidence, differs, judge
+from everstep.elastic.planning.megatron.verdicts import (
+    Evidence,
+    ask_for_second_step,
+    find_dispute,
+    judge,
+)
 from everstep.elastic.protocol.messages import RecoveryChecked
 from everstep.elastic.protocol.recovery_checks import (
     Check,
+    Dispute,
     Outcome,
     RecoveryKind,
     StepResult,
+    Verdict,
     why_ruled_out,
     why_unusable,
 )
@@ -36,9 +43,17 @@ class RecoveryCheck:
         self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
         self._check = assignment.snapshots.check
         self._verdicts = {verdict.kind: verdict for verdict in assignment.snapshots.verdicts}
+        self._dispute: Dispute | None = None
+        self._withheld: tuple[Verdict, ...] = ()
+        """The verdicts on the disputed step, which wait for the second step."""
         self._data = repeatability.TrainingData()
         if self._check is not None:
             self._data.find()
+
+    @property
+    def awaits_second_step(self) -> bool:
+        """Whether new ranks will repeat the next step, and need a snapshot of this one for it."""
+        return self._dispute is not None
 
     @property
     def doubts_snapshots(self) -> bool:
@@ -68,38 +83,62 @@ class RecoveryCheck:
             repeatability.advance_generators()
 
     def step_computed(
-        self, step: int, result_of: Callable[[int], StepResult], state: TrainingState
+        self,
+        step: int,
+        result_of: Callable[[int], StepResult],
+        state: TrainingState,
+        *,
+        takes_snapshots: bool,
     ) -> None:
         """Judge the step if it is the one to check. If it must be abandoned, this never returns."""
-        assignment, check = self._assignment, self._check
+        if self._dispute is not None and takes_snapshots:
+            result = self._share("second step", lambda: result_of(step)).result
+            verdict, second_step = ask_for_second_step(self._dispute, result)
+            self._report((verdict, *self._withheld[1:]), second_step)
+        elif self._dispute is not None:
+            # No snapshot is there to repeat this step from, so the mismatch stands.
+            self._report(self._withheld)
+        check, earlier = self._check, self._assignment.snapshots.verdicts
         if check is None or (check.known is not None and step < check.known.step):
             return
         self._check = None
         if check.known is not None and step > check.known.step:
             check = Check(check.kind, reentry=check.reentry)
-        verdicts = judge(
-            check,
-            self._gather(check, lambda: result_of(step), state),
-            assignment.snapshots.verdicts,
-            is_trusted=assignment.config.megatron.protection == "trusted",
-        )
+        seen = self._gather(check, lambda: result_of(step), state)
+        is_trusted = self._assignment.config.megatron.is_trusted
+        verdicts = judge(check, seen, earlier, is_trusted=is_trusted)
+        if takes_snapshots and (dispute := find_dispute(check, seen, earlier, verdicts[0])):
+            self._dispute, self._withheld = dispute, verdicts
+        else:
+            self._report(verdicts)
+
+    def _report(self, verdicts: tuple[Verdict, ...], second_step: Check | None = None) -> None:
+        assignment = self._assignment
         self._verdicts |= {verdict.kind: verdict for verdict in verdicts}
         if assignment.reports_for_all:
             generation, member = assignment.plan.generation, assignment.spec.member
-            self._link.send(RecoveryChecked(generation, member, verdicts))
+            self._link.send(RecoveryChecked(generation, member, verdicts, second_step))
         if verdicts[0].stops_ranks:
             self._watch.await_end()
+
+    def _share(self, name: str, own_result: Callable[[], StepResult]) -> Evidence:
+        """Share the last rank's result, and what any rank knows against it, among all ranks."""
+        ballot = [audit.problem()], lambda: msgspec.msgpack.encode(own_result())
+        vote = self._votes.cast(name, *ballot).result()
+        result = msgspec.msgpack.decode(vote.news, type=StepResult)
+        return Evidence(result, repeatability.precision(), defect=max(vote.words))
 
     def _gather(
         self, check: Check, own_result: Callable[[], StepResult], state: TrainingState
     ) -> Evidence:
-        """Share the last rank's result, and what any rank knows against it, among all ranks."""
-        ballot = [audit.problem()], lambda: msgspec.msgpack.encode(own_result())
-        vote = self._votes.cast("check", *ballot).result()
-        result = msgspec.msgpack.decode(vote.news, type=StepResult)
-        seen = Evidence(result, repeatability.precision(), defect=max(vote.words))
-        why = repeatability.why_model_is_random(state.model) if check.has_other_layout else ""
-        if not why and differs(check, result, seen.precision):
-            why = self._data.why_random()
-        reasons = self._votes.cast("randomness", [why]).result().words
-        return seen._replace(why_random=max(reasons))
+        """Return the shared result, with any rank's reasons why it may differ."""
+        seen = self._share("check", own_result)
+        if check.has_other_layout:
+            why = repeatability.why_model_is_random(state.model)
+            seen = seen._replace(why_other_masks=self._any_reason("other masks", why))
+        differs = check.known is not None and not seen.agrees_with(check.known)
+        why = self._data.why_random() if differs else ""
+        return seen._replace(why_other_data=self._any_reason("other data", why))
+
+    def _any_reason(self, name: str, own: str) -> str:
+        return max(self._votes.cast(name, [own]).result().words)

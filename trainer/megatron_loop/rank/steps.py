@@ -292,7 +292,10 @@ class Steps:
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._schedule.cost.add_step(done.compute_seconds)
-        self._check.step_computed(step, self._reports.result_of, self._state)
+        are_on = self._snapshots is not None and self._snapshots.are_on
+        self._check.step_computed(
+            step, self._reports.result_of, self._state, takes_snapshots=are_on
+        )
         if why := self._check.why_no_snapshots:
             self.do_without_snapshots(why)
         self._reruns.step_logged(step)
@@ -372,6 +375,8 @@ class Steps:
             raise Paused
         self._cast_ballot(may_delay=True)
         self._schedule.take_if_due()
+        if self._check.awaits_second_step:
+            self.commit_pending()
         self._is_between_steps = True
         return False
 

@@ -30,7 +30,6 @@ from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
 from everstep.elastic.planning.megatron.command_shape import command_shape
-from everstep.elastic.planning.megatron.verdicts import Evidence, judge
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
@@ -46,7 +45,6 @@ from everstep.elastic.protocol.messages import (
     LeaderAlive,
     Origin,
     Quiesce,
-    RecoveryChecked,
     SaveFailed,
     SaveRequested,
     ScaleRequested,
@@ -215,10 +213,9 @@ def _end_step(stage: MegatronStage, step: int, norm: float) -> None:
 
 
 def _repeat_step(stage: MegatronStage, step: int, norm: float) -> None:
-    check, before = stage.plan.snapshots.check, stage.plan.snapshots.verdicts
+    check = stage.plan.snapshots.check
     _require(check and check.known and check.known.step == step, "the plan has no such check")
-    verdicts = judge(check, Evidence(_result(step, norm), "float32"), before)
-    _report(stage, stage.ranks[:1], verdicts, kind=RecoveryChecked)
+    stage.check(_result(step, norm))
 
 
 def _diagnose(

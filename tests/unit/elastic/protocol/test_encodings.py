@@ -8,13 +8,15 @@ if older versions can still read it, or if `PROTOCOL` or the record's format num
 import os
 from pathlib import Path
 
-from msgspec import inspect
+from msgspec import inspect, json
 
 from everstep.elastic.allocation.node_membership import NodeInfo, NodeMembership
 from everstep.elastic.checkpoint.manifest import Manifest, ShardIndex
 from everstep.elastic.checkpoint.served_files import Answer
 from everstep.elastic.protocol.messages import AgentMessage, StoreMessage, WorkerMessage
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
+from everstep.elastic.protocol.snapshots import SnapshotPlan
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
@@ -74,3 +76,8 @@ def test_messages_and_stored_records_keep_their_encodings():
     if os.environ.get("EVERSTEP_REWRITE") == "1":
         PINNED.write_text("".join(f"{line}\n" for line in sorted(lines)))
     assert sorted(lines) == PINNED.read_text().splitlines()
+
+
+def test_a_check_without_a_dispute_keeps_its_released_digest():
+    plan = SnapshotPlan(servers={}, buddies={}, check=Check(RecoveryKind.SAME_LAYOUT))
+    assert b'["same_layout",null,false,null,false]' in json.encode(plan.digested)

@@ -10,9 +10,8 @@ import pytest
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.megatron.verdicts import Evidence, judge
 from everstep.elastic.protocol.deferral import Deferral
-from everstep.elastic.protocol.messages import Origin, RecoveryChecked
+from everstep.elastic.protocol.messages import Origin
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
@@ -55,10 +54,7 @@ def repeat(stage, norm=NORM):
     plan = stage.plan
     check = plan.snapshots.check
     result = StepResult(check.known.step if check.known else plan.resume_step, 5.0, norm, 24)
-    verdicts = judge(check, Evidence(result, "float32"), plan.snapshots.verdicts)
-    for member in stage.ranks[:2]:
-        stage.report(member.device.node, RecoveryChecked(plan.generation, member, verdicts))
-    if verdicts[0].stops_ranks:
+    if stage.check(result):
         stage.answer()
 
 
@@ -163,6 +159,7 @@ def test_each_mismatch_leads_to_the_next_safer_kind(stage):
         stage.wait(stage.checkpoints.timeout_seconds / 2)
     assert (len(stage.plan.placement), stage.plan.resume_step) == (9, 6)
     fail_twice(stage, 2.3)
+    repeat(stage, 2.4)
     assert (stage.plan.checkpoint.step, stage.plan.snapshots.check.known.step) == (1, 6)
     repeat(stage)
     assert outcomes(stage)[-2:] == ["same_layout mismatch", "checkpoint verified"]
@@ -183,10 +180,36 @@ def test_a_kind_is_kept_if_the_safer_one_gives_the_same_new_result(stage):
     assert stage.plan.guests
 
 
+def test_a_dying_gpus_result_costs_no_committed_step(stage):
+    train(stage, 4, norm=2.1)
+    kill_process(stage)
+    fail_twice(stage, NORM)
+    assert (stage.plan.snapshots.restore.step, stage.plan.snapshots.check.known.step) == (6, 7)
+    repeat(stage)
+    train(stage, 10)
+    kill_process(stage)
+    repeat(stage)
+    assert outcomes(stage)[-2:] == ["same_layout old_result_suspect", "same_layout verified"]
+    assert not any(plan["lost_steps"] for plan in stage.entries("plan"))
+
+
+def test_a_disputed_result_does_not_become_the_known_one_after_another_failure(stage):
+    train(stage, 4)
+    kill_process(stage)
+    repeat(stage, 2.1)
+    stage.run()
+    stage.snapshot(6)
+    stage.results[SnapshotId(stage.plan.generation, 6)] = (StepResult(6, 5.0, 2.1, 24),)
+    kill_process(stage)
+    assert stage.plan.snapshots.check.known is None
+
+
 def test_snapshots_are_kept_if_the_checkpoint_gives_the_same_new_result(stage):
     train(stage, 4)
     kill_process(stage)
     fail_twice(stage, 2.1)
+    repeat(stage, 2.2)
+    assert stage.plan.checkpoint.step == 1
     repeat(stage, 2.1)
     train(stage, 10)
     kill_process(stage)

@@ -1,14 +1,22 @@
 """The verdict on a recovery, from the result of its repeated step."""
 
 import math
+from random import Random
 
 import pytest
 from msgspec.structs import replace
 
-from everstep.elastic.planning.megatron.verdicts import Evidence, judge, judge_restore
+from everstep.elastic.planning.megatron.verdicts import (
+    Evidence,
+    ask_for_second_step,
+    find_dispute,
+    judge,
+    judge_restore,
+)
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind, Reentry, StepResult
 
 GUEST = Check(RecoveryKind.REDUCED_TP, StepResult(6, 1.0, 1.0, 64), has_other_layout=True)
+SAME = Check(RecoveryKind.SAME_LAYOUT, GUEST.known)
 
 
 def seen(precision="float32", loss=1.0, norm=1.0, tokens=64, **more):
@@ -30,9 +38,11 @@ CASES = {
     "fewer tokens": (seen(tokens=32), "mismatch"),
     "NaN": (seen(loss=math.nan), "mismatch"),
     "overflow": (seen("float16", norm=math.nan), "postponed"),
-    "dropout": (seen(norm=1.1, why_random="dropout"), "not_verified"),
-    "dropout that agrees by chance": (seen(why_random="dropout"), "not_verified"),
-    "half the batch with dropout": (seen(why_random="dropout", defect="2 of 4"), "mismatch"),
+    "dropout": (seen(norm=1.1, why_other_masks="dropout"), "not_verified"),
+    "dropout that agrees by chance": (seen(why_other_masks="dropout"), "not_verified"),
+    "doubled gradients with dropout": (seen(norm=2, why_other_masks="dropout"), "mismatch"),
+    "another batch": (seen(norm=2, tokens=60, why_other_data="loader"), "not_verified"),
+    "half the batch with dropout": (seen(why_other_masks="dropout", defect="2 of 4"), "mismatch"),
 }
 
 
@@ -74,13 +84,20 @@ def norms(*values, **more):
 IN_PLACE = {
     "correct": (norms(1), "verified verified"),
     "wrapped twice": (norms(2, 1), "mismatch verified"),
-    "wrong layout": (norms(2, 2, 2), "verified mismatch"),
+    "wrong layout": (norms(2, 2, 2), "not_verified mismatch"),
     "both wrong": (norms(4, 2, 2), "mismatch mismatch"),
     "nondeterministic": (norms(1.01, 1.02, 0.99), "not_verified not_verified"),
     "nondeterministic and wrapped twice": (norms(2, 1.02, 0.99), "mismatch not_verified"),
-    "dropout": (norms(1.1, why_random="dropout"), "not_verified not_verified"),
-    "strong dropout": (norms(2, 2, why_random="dropout"), "verified not_verified"),
-    "dropout and wrapped twice": (norms(2.2, 1.1, why_random="dropout"), "mismatch not_verified"),
+    "dropout": (norms(1.1, why_other_masks="dropout"), "not_verified not_verified"),
+    "strong dropout": (norms(2, 2, 0.5, why_other_masks="dropout"), "not_verified not_verified"),
+    "dropout and wrong layout": (
+        norms(2, 2, 2.2, why_other_masks="dropout"),
+        "not_verified mismatch",
+    ),
+    "dropout and wrapped twice": (
+        norms(2.2, 1.1, why_other_masks="dropout"),
+        "mismatch not_verified",
+    ),
     "half the batch in place": ([seen(defect="2 of 4"), seen()], "mismatch verified"),
     "half the batch always": (norms(1, 1, defect="2 of 4"), "postponed mismatch"),
 }
@@ -98,7 +115,7 @@ def test_a_trusted_script_also_falls_back_to_new_processes():
 def test_an_external_loader_does_not_excuse_a_difference_in_place():
     check = Check(RecoveryKind.SAME_LAYOUT, GUEST.known)
     assert (
-        after_attempts(seen(norm=1.01, why_random="loader"), seen(), check=check)
+        after_attempts(seen(norm=1.01, why_other_data="loader"), seen(), check=check)
         == "mismatch verified"
     )
 
@@ -125,3 +142,73 @@ def test_a_small_loss_term_that_is_doubled_in_place_shows_in_bfloat16():
     check, wrong = Check(RecoveryKind.SAME_LAYOUT, GUEST.known), seen("bfloat16", 1.001)
     assert after_attempts(wrong, seen("bfloat16"), check=check) == "mismatch verified"
     assert after_attempts(wrong, seen("bfloat16", 0.999), check=check) == "not_verified verified"
+
+
+def noisy(random, loss_noise, norm_noise, scale=1, **more):
+    loss, norm = 3 * random.gauss(1, loss_noise), scale * random.gauss(1, norm_noise)
+    return seen("bfloat16", loss, norm, **more)
+
+
+def share_of_restarts(loss_noise, norm_noise, trials=2000):
+    random, restarts = Random(0), 0
+    for _ in range(trials):
+        before, now = (noisy(random, loss_noise, norm_noise) for _ in range(2))
+        check = Check(SAME.kind, before.result, reentry=Reentry(SAME.kind))
+        restarts += judge(check, now, ())[0].stops_ranks
+    return restarts / trials
+
+
+@pytest.mark.parametrize("noise", [1e-6, 1e-5, 1e-4])
+def test_noisy_kernels_cause_a_restart_in_under_one_percent_of_checks(noise):
+    assert share_of_restarts(noise, 30 * noise) < 0.01
+
+
+def share_of_mismatches(scale, norm_noise, why="dropout", trials=1000):
+    random, mismatches = Random(0), 0
+    for _ in range(trials):
+        check = replace(GUEST, known=noisy(random, 0.01, norm_noise).result)
+        attempts = (noisy(random, 0.01, norm_noise, scale, why_other_masks=why) for _ in range(2))
+        mismatches += outcome(*attempts, check=check) == "mismatch"
+    return mismatches / trials
+
+
+@pytest.mark.parametrize("why", ["dropout", ""], ids=["known dropout", "hidden dropout"])
+def test_other_masks_excuse_their_own_noise_but_not_a_factor_of_two(why):
+    assert share_of_mismatches(1, 0.05, why) < 0.01
+    assert share_of_mismatches(2, 0.05, why) > 0.99
+    assert share_of_mismatches(0.5, 0.05, why) > 0.99
+
+
+def twice(check, first, second):
+    return judge(check, second, judge(check, first, ()))
+
+
+def test_two_smaller_layouts_do_not_excuse_each_others_doubled_gradients():
+    failed = twice(GUEST, *norms(2, 2))
+    fewer = replace(GUEST, kind=RecoveryKind.FEWER_REPLICAS)
+    assert judge(fewer, seen(norm=2), failed)[0].outcome == "retried"
+    assert judge(SAME, seen(norm=2), failed)[0].outcome == "old_result_suspect"
+
+
+def test_a_checkpoint_that_only_comes_closer_upholds_a_mismatch_but_is_not_verified():
+    check = replace(SAME, kind=RecoveryKind.CHECKPOINT)
+    (verdict,) = judge(check, seen(loss=1.01), twice(SAME, seen(loss=2), seen(loss=2)))
+    assert verdict.outcome == "not_verified"
+
+
+def dispute_after(first, second):
+    earlier = judge(SAME, first, ())
+    return find_dispute(SAME, second, earlier, judge(SAME, second, earlier)[0])
+
+
+@pytest.mark.parametrize(("noise", "expected"), [(0, "mismatch"), (1e-5, "old_result_suspect")])
+def test_a_second_step_may_differ_only_by_the_jobs_own_noise(noise, expected):
+    dispute = dispute_after(seen("bfloat16", 1.1), seen("bfloat16", 1.1 + noise))
+    verdict, check = ask_for_second_step(dispute, StepResult(7, 1.0, 1.0, 64))
+    again = Evidence(replace(check.known, loss=1.00002), "bfloat16")
+    assert judge(check, again, [verdict])[0].outcome == expected
+
+
+@pytest.mark.parametrize("wrong", [seen(loss=math.nan), seen(tokens=32)], ids=["NaN", "tokens"])
+def test_no_second_step_follows_a_result_that_cannot_be_right(wrong):
+    assert dispute_after(wrong, wrong) is None
