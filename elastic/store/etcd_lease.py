@@ -93,7 +93,11 @@ class EtcdLease:
 
     async def abandon(self) -> None:
         """Stop renewing the lease, so that it expires after its time to live."""
-        await asyncio.to_thread(self._renewal.stop)
+        try:
+            await asyncio.to_thread(self._renewal.stop)
+        except RuntimeError:
+            # No thread can be started. A leader that has resigned must not keep its lease.
+            self._renewal.stop()
 
 
 async def grant_lease(
@@ -166,6 +170,11 @@ class _Renewal:
                     if (access := self._access.renewed()) is not None:
                         self._channel.close()
                         self._connect(access)
+                pause = RETRY_SECONDS
+                continue
+            except RuntimeError as error:
+                # gRPC starts a thread for each stream, which fails at a limit of processes.
+                self._outage.failed(f"a lease could not be renewed: {error}")
                 pause = RETRY_SECONDS
                 continue
             except ValueError:

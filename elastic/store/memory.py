@@ -28,10 +28,11 @@ HISTORY_CHANGES = 10_000
 
 @dataclass(frozen=True, slots=True)
 class _Record:
-    """A key's value, creation revision and lease."""
+    """A key's value and lease, and the revisions of its first and last write."""
 
     value: bytes
     created: int
+    written: int
     lease: MemoryLease | None
 
 
@@ -163,7 +164,7 @@ class MemoryStore:
             raise LeaseLost(f"The key {key} was not written, because its lease has ended.")
         before = self._records.get(key)
         created = before.created if before is not None else self._revision + 1
-        self._records[key] = _Record(value, created, lease)
+        self._records[key] = _Record(value, created, self._revision + 1, lease)
         self._record_change(key, value)
 
     def _record_change(self, key: str, value: bytes | None) -> None:
@@ -177,10 +178,16 @@ class MemoryStore:
     def _since(self, revision: int) -> list[Change]:
         """Return the store's writes after `revision`. Each revision has exactly one write."""
         count = self._revision - revision
-        assert 0 <= count <= len(self._history), (
-            f"revision {revision} is not among the last {len(self._history)} of {self._revision}"
-        )
-        return list(self._history)[len(self._history) - count :]
+        assert count >= 0, f"revision {revision} is after the last one, {self._revision}"
+        if count <= len(self._history):
+            return list(self._history)[len(self._history) - count :]
+        # As after etcd's compaction, only the current values remain of the forgotten writes.
+        older = [
+            Change(key, record.value, record.written)
+            for key, record in self._records.items()
+            if revision < record.written < self._history[0].revision
+        ]
+        return [*sorted(older, key=lambda change: change.revision), *self._history]
 
     async def _drain(self, watcher: _Watcher) -> AsyncGenerator[Change, None]:
         try:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from everstep.elastic.store.memory import HISTORY_CHANGES, MemoryLease, MemoryStore
 
 
@@ -55,14 +53,14 @@ def test_each_key_under_an_expired_lease_goes_in_order() -> None:
     asyncio.run(main())
 
 
-def test_a_watch_reaches_back_as_far_as_history_does() -> None:
+def test_a_watch_from_before_the_history_gets_the_current_values() -> None:
     async def main() -> None:
         store = MemoryStore()
+        await store.put("/old", b"old")
         for number in range(HISTORY_CHANGES + 1):
             await store.put("/a", b"%d" % number)
-        changes = store.watch("/", after=1)
-        assert (await anext(changes)).value == b"1"
-        with pytest.raises(AssertionError, match="revision 0"):
-            store.watch("/", after=0)
+        assert (await anext(store.watch("/", after=2))).value == b"1"
+        changes = store.watch("/", after=0)
+        assert [(await anext(changes)).value for _ in range(2)] == [b"old", b"1"]
 
     asyncio.run(main())
