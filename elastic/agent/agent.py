@@ -10,6 +10,9 @@ was unreachable or because the leader removed the node. The job then continues w
 agent kills its workers and starts a new life with new workers. It never adopts processes from an
 earlier life. Its snapshots stay, however (`elastic.agent.snapshot_keeper`).
 
+An error in a side job, such as a probe, is only logged. Any other error ends the life, because the
+agent may no longer know the state of its workers. It saves its snapshots, and starts a new one.
+
 An agent that is asked to leave drains. It marks its record as draining and starts no more workers.
 Its workers keep running and hand over their state, until the leader dismisses the unused node or
 `drain_timeout_seconds` have passed. If it holds snapshots and no leader answers, it writes them to
@@ -24,7 +27,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, assert_never
 from uuid import uuid4
 
@@ -38,7 +40,7 @@ from everstep.elastic.agent.machine import AgentMachine, DeviceState, State
 from everstep.elastic.agent.node_disk import NodeDisk
 from everstep.elastic.agent.processes import NodeProcesses, NodeSpec
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
-from everstep.elastic.agent.spawn import ServerEvent, Spawner
+from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, fires_once
 from everstep.elastic.faults.storage import StorageFaults
@@ -63,6 +65,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of
 from everstep.elastic.rendezvous.server import RendezvousServer
+from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
     AlreadyExists,
@@ -70,6 +73,7 @@ from everstep.elastic.store.port import (
     Lease,
     LeaseLost,
     Store,
+    StoreRefused,
     create_when_free,
 )
 from everstep.health.events import DeviceId, FaultKind
@@ -78,6 +82,9 @@ from everstep.health.hardware import HardwareHealth
 LEADER_SECONDS = 6.0
 """The silence of the leader after which an agent that must exit saves on its own. It outlasts an
 election, and leaves most of a spot instance's notice of 30 seconds."""
+AGENT_RESTARTS = 5
+"""The `NodeSpec.restarts` of a real job. One more error makes the agent exit."""
+_OF_SIDE_JOBS = events.HardwareSeen | events.ProbeNews | events.DiskListed | events.StallChecked
 
 _log = logging.getLogger(__name__)
 
@@ -131,6 +138,7 @@ class Agent:
         self._must_exit, self._leader_is_alive = asyncio.Event(), asyncio.Event()
         self._snapshots: SnapshotKeeper | None = None
         self._life: _Life | None = None
+        self._backoff = Backoff()
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
 
     def stats(self) -> AgentStats:
@@ -214,7 +222,14 @@ class Agent:
             ports = self._make_rendezvous(token), disk
             life = _Life(spec, self._store, self._spawner, *make, snapshots, *ports, self._failures)
             self._life = life
-            departure = await life.run(self._asked_to_leave, self._leader_is_alive, hardware)
+            try:
+                departure = await life.run(self._asked_to_leave, self._leader_is_alive, hardware)
+            except Exception as error:
+                # An agent that cannot even register has a wrong address or the like.
+                if life.lease is None or not await self._recover_from(error):
+                    raise
+                hardware = life.machine.hardware
+                continue
             self._life = None
             # A failed device stays failed in the next life.
             hardware = life.machine.hardware
@@ -228,6 +243,20 @@ class Agent:
             )
         await self.save_snapshots()
         return Departure.UNDRAINED
+
+    async def _recover_from(self, error: Exception) -> bool:
+        """Return whether to register again after an error, and save and pause first if so."""
+        self._life = None
+        self._backoff.add_error(asyncio.get_running_loop().time())
+        if isinstance(error, StoreRefused) or self._backoff.errors > self._spec.restarts:
+            return False
+        line = ErrorLog(self._spec.logs).add(error)
+        says = "The agent of node %d failed, and starts again with new workers: %s"
+        _log.error(says, self._spec.node, line, exc_info=error)
+        # The job may end while this node is away.
+        await self.save_snapshots()
+        await asyncio.sleep(self._backoff.seconds)
+        return True
 
     async def _snapshots_for(self, spec: NodeSpec) -> SnapshotKeeper:
         """Return the node's snapshots. A new launch of the job can only read old ones from disk."""
@@ -260,7 +289,7 @@ class _Life:
         self._store = store
         self._spawner = spawner
         self._processes = make_processes(spec, spawner, self.deliver, self._call)
-        self._hardware = make_hardware(spec, partial(self._call, self.deliver))
+        self._hardware = make_hardware(spec, self.deliver)
         self.machine: AgentMachine
         self._outbox: asyncio.Queue[events.Write | events.WriteProgress] = asyncio.Queue()
         self._being_written: StoreMessage | None = None
@@ -268,6 +297,7 @@ class _Life:
         self._disk = disk
         self._snapshots = snapshots
         self._saves = False
+        self._errors = ErrorLog(spec.logs)
         self._failures = failures
         self._follows_progress = self._has_new_faults = False
         self.lease: Lease | None = None
@@ -338,7 +368,7 @@ class _Life:
             if whole is not None:
                 found[whole_plan_key(spec.job)] = whole
             self.deliver(events.Recorded(tuple(self._decoded(found))))
-            self._snapshots.deliver = partial(self._call, self.deliver)
+            self._snapshots.deliver = self.deliver
             watched = [f"{prefix}commands/", f"{prefix}plan/", own]
             if self.machine.devices.needs_progress:
                 watched.append(f"{prefix}progress/")
@@ -351,7 +381,7 @@ class _Life:
             self._start(self._drain_once(asked_to_leave))
             self._start(self._processes.watch())
             self._start(self._hardware.watch())
-            self._spawner.add_listener(self._hear_of_server)
+            self._spawner.add_listener(self.deliver)
             departure = await self._end
             if self._saves:
                 # The node stays registered, so that the leader finds the files once it is gone.
@@ -360,12 +390,13 @@ class _Life:
         except LeaseLost:
             return None
         finally:
-            self._spawner.remove_listener(self._hear_of_server)
+            self._spawner.remove_listener(self.deliver)
             for timer in self._timers.values():
                 timer.cancel()
             for task in self._tasks:
                 task.cancel()
-            self._hardware.close()
+            with self._errors.contained("Stopping the probes"):
+                self._hardware.close()
             self._processes.kill_all()
             self._snapshots.deliver = lambda _: None
             await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -381,7 +412,7 @@ class _Life:
         """
         if not self._spec.has_snapshots or token != self._spec.token:
             return
-        for unsent in self._being_written, self.machine.flush_progress():
+        for unsent in self._being_written, self._flush_progress():
             if not isinstance(unsent, NodeProgress):
                 continue
             steps = tuple(it for it in unsent.reports if isinstance(it, StepDone) and it.awaited)
@@ -399,6 +430,13 @@ class _Life:
 
     def deliver(self, event: Event) -> None:
         """Pass an event to the state machine, and perform what it decides."""
+        if isinstance(event, _OF_SIDE_JOBS):
+            with self._errors.contained("Assessing the node's health"):
+                self._handle(event)
+        else:
+            self._call(self._handle, event)
+
+    def _handle(self, event: Event) -> None:
         for effect in self.machine.handle(event):
             self._perform(effect)
         if (
@@ -414,6 +452,8 @@ class _Life:
         async for change in changes:
             if change.value is not None:
                 for message in self._decoded({change.key: change.value}):
+                    if isinstance(message, NewFault) and self.machine.orders.has_seen(message):
+                        continue
                     self.deliver(message)
                     if isinstance(message, LeaderAlive):
                         self._leader_is_alive.set()
@@ -430,9 +470,6 @@ class _Life:
         _storage_faults(self._spec).expect(fault)
         self.deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
 
-    def _hear_of_server(self, event: ServerEvent) -> None:
-        self._call(self.deliver, event)
-
     async def _after(self, happens: Callable[[], Awaitable[Any]], event: Event) -> None:
         # The coroutine is created here, because a task may be canceled before it first runs.
         await happens()
@@ -443,7 +480,7 @@ class _Life:
         self.deliver(events.AskedToLeave(self._spec.clock.now()))
 
     def _expire(self, timer: Timer) -> None:
-        del self._timers[timer]
+        self._timers.pop(timer, None)
         self.deliver(events.TimerExpired(timer))
 
     def _decoded(self, values: dict[str, bytes]) -> list[StoreMessage]:
@@ -463,7 +500,8 @@ class _Life:
             case events.Inject(device, fault):
                 self._hardware.inject(device, fault)
             case events.Identify(device, accelerator):
-                self._hardware.identify(device, accelerator)
+                with self._errors.contained("Naming a GPU for the probes"):
+                    self._hardware.identify(device, accelerator)
             case events.Kill():
                 self._processes.kill(effect.member)
             case events.LookAtDisk():
@@ -481,7 +519,9 @@ class _Life:
                     effect.seconds, self._call, self._expire, effect.timer
                 )
             case events.CancelTimer():
-                self._timers.pop(effect.timer).cancel()
+                # An error in a side job may have come between a decision and its effects.
+                if timer := self._timers.pop(effect.timer, None):
+                    timer.cancel()
             case events.EndLife():
                 if not self._end.done():
                     self._saves = effect.saves
@@ -502,14 +542,19 @@ class _Life:
             if isinstance(effect, events.Write):
                 message: StoreMessage | None = effect.message
             else:
-                message = self.machine.flush_progress()
+                message = self._flush_progress()
             if message is not None:
                 under = lease if isinstance(message, AgentRecord) else None
                 self._being_written = message
                 await self._store.put(key_of(self._spec.job, message), encode(message), under)
                 self._being_written = None
 
-    # Errors in tasks and callbacks end the agent. The event loop would only log them.
+    def _flush_progress(self) -> NodeProgress | None:
+        with self._errors.contained("Thinning the workers' reports"):
+            return self.machine.flush_progress()
+        return self.machine.flush_progress(thins=False)
+
+    # Errors in tasks and callbacks end the life. The event loop would only log them.
 
     def _start(self, coroutine: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(coroutine)

@@ -16,6 +16,7 @@ from everstep.elastic.agent.events import Event
 from everstep.elastic.agent.processes import NodeSpec
 from everstep.elastic.faults.hardware import signs_of
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.run_files.own_errors import keep_running
 from everstep.health.events import DeviceId
 from everstep.health.monitor import Monitor, News
 from everstep.health.probes.base import HardwareProbe
@@ -57,11 +58,19 @@ class NodeHardware:
 
     async def watch(self) -> None:
         """Run the probes until canceled, unless another process of this run watches the node."""
-        self._begin()
+        await keep_running("Probing the hardware", self._watch, self._spec.logs)
+
+    async def _watch(self) -> None:
+        if self._monitor is None:
+            self._begin()
+        elif not _is_running(self._monitor):
+            self._monitor.start()
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             if self._monitor is not None:
                 self._monitor.check()
+                if not _is_running(self._monitor):
+                    raise RuntimeError("The thread that reads the probes has ended.")
             # Some signals are interpreted only once no other signal has followed them in time.
             self._deliver(events.HardwareSeen((), self._spec.clock.now()))
 
@@ -140,3 +149,11 @@ class NodeHardware:
         except RuntimeError:
             # The loop is closed: the agent has ended.
             return
+
+
+def _is_running(monitor: Monitor) -> bool:
+    try:
+        return not monitor.join(0.0)
+    except RuntimeError:
+        # Its thread could not be started.
+        return False

@@ -38,6 +38,7 @@ from typing import assert_never
 from everstep.elastic.agent import events
 from everstep.elastic.agent.devices import DeviceEntry, NodeDevices
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
+from everstep.elastic.agent.late_orders import LateOrders, Repeatable
 from everstep.elastic.agent.progress import PendingProgress, WorkerReport, is_awaited
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
@@ -213,6 +214,9 @@ class AgentMachine:
         self.devices = NodeDevices(
             self, node, life, devices, faults, health, self.hardware, failures
         )
+        self.orders = LateOrders()
+        self._spared: dict[Fence, int] = {}
+        """The generation in which each of these orders to kill a worker proved mistaken."""
         self._announced = 0
         self._staying: frozenset[Member] = frozenset()
         """The workers in a recovery in place, from the order to stop until the next step."""
@@ -281,13 +285,17 @@ class AgentMachine:
         """The last step that a worker committed since the agent last registered, or -1."""
         return self._progress.committed
 
-    def flush_progress(self) -> NodeProgress | None:
+    def flush_progress(self, *, thins: bool = True) -> NodeProgress | None:
         """Return the progress reports that are not yet in the store, or None if there are none."""
-        return self._progress.flush()
+        return self._progress.flush(thins=thins)
 
     def handle(self, event: Event) -> list[Effect]:
         """Return the actions for an event, in order, or none once the registration has ended."""
         if self.state is State.ENDED:
+            return []
+        if isinstance(event, CheckUpdate) and event.member.device.node != self._node:
+            return []
+        if isinstance(event, Repeatable) and not self.orders.admit(event):
             return []
         kind = event if isinstance(event, Notice) else type(event)
         if kind in _STEPS:
@@ -331,7 +339,10 @@ class AgentMachine:
                 return [events.Write(self.record)]
             case WriteSnapshot():
                 return [events.WriteShards(event)]
-            case SnapshotDamaged() | SnapshotWritten():
+            case SnapshotWritten():
+                self.orders.record_answer(event)
+                return self.notify(event)
+            case SnapshotDamaged():
                 return self.notify(event)
             case NodeProgress():
                 return self.devices.heal(event)
@@ -387,6 +398,9 @@ class AgentMachine:
                     self._announced = max(self._announced, generation)
                 case FaultFiredNotice():
                     self.devices.exclude_fault(message)
+                case NewFault():
+                    # It was for an earlier life, and so are its copies.
+                    self.orders.admit(message)
                 case Stop():
                     return self._stop(message)
                 case _:
@@ -433,10 +447,10 @@ class AgentMachine:
     # Announcements, plans and fences.
 
     def _announce(self, quiesce: Quiesce) -> list[Effect]:
-        if quiesce.generation == self._answers.generation:
-            # The leader has retried a write that had timed out. Workers answer only once.
+        if quiesce.generation <= self._announced:
+            # A write that had timed out has landed twice, or late. Workers answer only once.
             return []
-        self._announced = max(self._announced, quiesce.generation)
+        self._announced = quiesce.generation
         self._answers = _Answers(quiesce.generation, set(self.devices.ready))
         if quiesce.in_place:
             self._staying = frozenset(self.devices.ready)
@@ -492,7 +506,11 @@ class AgentMachine:
 
     def _fence(self, fence: Fence) -> list[Effect]:
         member = fence.member
+        if self._spared.get(fence, self._announced) < self._announced:
+            # This copy is about an earlier announcement, which the worker did answer.
+            return []
         if fence.kind is FaultKind.HANG and not fence.is_certain and self._has_answered(member):
+            self._spared[fence] = self._announced
             # The worker's answer is only held up by another worker, which is fenced too.
             return self._report_answers()
         signal = Fenced(member.device, member.incarnation, fence.kind, fence.evidence)
@@ -555,7 +573,10 @@ class AgentMachine:
                 return self._add_report(member, message)
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
                 return self._add_report(member, message)
-            case UpdateChecked() | ProfileProgress() | RecoveryChecked():
+            case UpdateChecked():
+                self.orders.record_answer(message)
+                return self._add_report(member, message)
+            case ProfileProgress() | RecoveryChecked():
                 return self._add_report(member, message)
             case RankStarted() | InPlaceFailed() | WarmedUp():
                 return self._add_report(member, message)

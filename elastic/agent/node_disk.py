@@ -19,6 +19,7 @@ from everstep.elastic.checkpoint.node_directory import (
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.checkpoint.served_files import FileServer
 from everstep.elastic.protocol.messages import RemoveOld
+from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.threads import Threads
 from everstep.health.formatting import duration
 
@@ -39,6 +40,7 @@ class NodeDisk:
             self._server = FileServer(directory, Threads(), token)
         self._parts: tuple[LocalCheckpoint, ...] = ()
         self._reported: set[str] = set()
+        self._errors = ErrorLog()
 
     @property
     def refused(self) -> int:
@@ -74,12 +76,13 @@ class NodeDisk:
     async def _done(self, work: Callable[[], Result]) -> Result | None:
         """Run `work` in a thread and return its result, or None if the disk fails or times out."""
         loop = asyncio.get_running_loop()
-        try:
-            return await asyncio.wait_for(loop.run_in_executor(Threads(), work), LIST_SECONDS)
-        except TimeoutError:
-            self._report(f"{self._directory} does not answer within {duration(LIST_SECONDS)}")
-        except OSError as error:
-            self._report(str(error))
+        with self._errors.contained("Looking after the node-local checkpoints"):
+            try:
+                return await asyncio.wait_for(loop.run_in_executor(Threads(), work), LIST_SECONDS)
+            except TimeoutError:
+                self._report(f"{self._directory} does not answer within {duration(LIST_SECONDS)}")
+            except OSError as error:
+                self._report(str(error))
         return None
 
     def _report(self, problem: str) -> None:

@@ -29,6 +29,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import AgentMessage, WorkerHeartbeat, WorkerMessage
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import HeartbeatLost, ProcessExited
@@ -113,6 +114,8 @@ class NodeSpec:
     """Whether the user has chosen these addresses."""
     absent: tuple[DeviceId, ...] = ()
     """The node's further devices, for which this host has no GPU."""
+    restarts: int = 0
+    """The number of its own errors in a row after which the agent still registers again."""
 
 
 @dataclass(slots=True)
@@ -135,7 +138,7 @@ class NodeProcesses:
     """The worker processes of a node, during one registration of the node's agent.
 
     `deliver` receives the events. `call` wraps each callback from the event loop, and ends the
-    agent if the callback raises an exception.
+    registration if the callback raises an exception.
     """
 
     def __init__(
@@ -152,6 +155,7 @@ class NodeProcesses:
         self._spawner = spawner
         self._deliver = deliver
         self._call = call
+        self._errors = ErrorLog(spec.logs)
         self._processes: dict[Member, _Process] = {}
         # Process groups of ended workers, until nothing is left of them.
         self._left: set[int] = set()
@@ -161,6 +165,9 @@ class NodeProcesses:
 
     async def watch(self) -> None:
         """Check for hung workers and for a stall of the whole node, until canceled."""
+        await keep_running("Watching for hangs", self._watch, self._spec.logs)
+
+    async def _watch(self) -> None:
         seconds = look_seconds(self._spec.health)
         while True:
             await asyncio.sleep(seconds)
@@ -296,8 +303,7 @@ class NodeProcesses:
         process.connection.close()
         self._liveness.ended(member.device, member.incarnation)
         del self._processes[member]
-        try:
+        exited = ProcessExited(*member, status, "")
+        with self._errors.contained("Reading a dead worker's log"), suppress(TimeoutError):
             exited = Threads().submit(read_exit, *member, status, process.log).result(LOG_SECONDS)
-        except TimeoutError:
-            exited = ProcessExited(*member, status, "")
         self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now()))

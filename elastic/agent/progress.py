@@ -96,12 +96,14 @@ class PendingProgress:
         self._stall = stall
         return not self._stall_is_reported
 
-    def flush(self) -> NodeProgress | None:
+    def flush(self, *, thins: bool = True) -> NodeProgress | None:
         """Remove and return all pending reports as one message, or None if there are none."""
         if self.is_empty:
             return None
-        reports, self._reports, self._stall_is_reported = thinned(self._reports), [], True
-        statuses = thinned(self._statuses.values())
+        reports, statuses = tuple(self._reports), tuple(self._statuses.values())
+        if thins:
+            reports, statuses = thinned(reports), thinned(statuses)
+        self._reports, self._stall_is_reported = [], True
         return NodeProgress(
             self._node, reports, statuses, self._stall, self.throttle_reasons.by_device()
         )

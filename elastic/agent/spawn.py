@@ -219,7 +219,7 @@ class Spawner:
         """Run one fork server until it exits, and return a description of how it exited."""
         try:
             self._server = server = ForkServer(self._preload, self._log)
-        except OSError as error:
+        except Exception as error:
             return f"the fork server could not be started: {error}"
         server.control.setblocking(False)
         loop = asyncio.get_running_loop()

@@ -17,9 +17,10 @@ import pytest
 from builders import job_clock, job_shape, step_done
 from clusters import start
 
-from everstep.elastic.agent import agent, snapshot_keeper
+from everstep.elastic.agent import agent, hardware, progress, snapshot_keeper
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure, ForkServerEnded, Notice
+from everstep.elastic.agent.machine import AgentMachine
 from everstep.elastic.agent.processes import NodeSpec, WorkerSpec
 from everstep.elastic.agent.spawn import ServerEvent
 from everstep.elastic.config.health import HealthConfig
@@ -54,6 +55,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import publication
 from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.run_files import own_errors
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.files import newest_on_disk
@@ -61,6 +63,8 @@ from everstep.elastic.store.memory import MemoryStore
 from everstep.elastic.store.port import Change
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.heartbeat import Activity, Heartbeat, Span
+from everstep.health.liveness import Liveness
+from everstep.health.monitor import Monitor
 
 FAULTS = tuple(
     Fault(number, 3, None, None, SlotTarget(0, 0), FaultInjection.SIGKILL, 0) for number in (1, 2)
@@ -563,3 +567,55 @@ def test_a_job_on_eversteps_own_loop_has_no_port_for_snapshots(tmp_path: Path) -
         assert decode("job", key, await node.store.get(key)).snapshots == ""
 
     with_node(tmp_path, story)
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        (hardware.NodeHardware, "_probes"),
+        (Monitor, "check"),
+        (Monitor, "_read_due"),
+        (Liveness, "stalled"),
+        (progress.PendingProgress, "record_stall"),
+        (progress, "thinned"),
+    ],
+)
+def test_a_side_job_that_raises_runs_again_and_kills_no_worker(tmp_path, monkeypatch, owner, name):
+    calls = []
+
+    def buggy(*_):
+        calls.append(name)
+        raise KeyError("a bug")
+
+    monkeypatch.setattr(owner, name, buggy)
+    monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(hardware, "LOOK_SECONDS", 0.001)
+
+    async def story(node: Node) -> None:
+        worker = node.spawner.workers[node.devices[0]]
+        done = step_done(1, worker.spec.member, 0, 1.0, awaited=True)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while len(calls) < 2:
+                worker.send(done)
+                await node.written(lambda m: isinstance(m, NodeProgress) and done in m.reports)
+        assert worker.exitcode is None
+
+    assert with_node(tmp_path, story, heartbeat_seconds=0.05) is Departure.JOB_OVER
+    assert "Traceback" in (tmp_path / "errors.log").read_text()
+
+
+def test_an_agent_that_raises_registers_again_but_not_forever(tmp_path, monkeypatch):
+    monkeypatch.setattr(AgentMachine, "_announce", lambda *_: {}["a bug"])
+    monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
+    lives = []
+
+    async def story(node: Node) -> None:
+        await node.command(Quiesce(2, True, (), "because"))
+        record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
+        lives.append(record.life)
+        await node.command(Quiesce(3, True, (), "because"))
+
+    with pytest.raises(KeyError, match="a bug"):
+        with_node(tmp_path, story, restarts=1)
+    assert lives == [2] and "a bug" in (tmp_path / "errors.log").read_text()
