@@ -18,7 +18,7 @@ import asyncio
 import os
 import signal
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -46,8 +46,10 @@ from everstep.elastic.launch.stored_job import (
     read_job,
     request_stop,
 )
+from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.protocol.keys import leader_key, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
+from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.etcd_client import ATTEMPT_SECONDS
 from everstep.elastic.store.port import AlreadyExists, Store
@@ -158,9 +160,9 @@ class _Node:
         self._has_store = True
         over = self._start(wait_until_over(store, self._job))
         if work.is_private:
-            self._start(self._watch_store(store))
+            self._start_side_job("Watching etcd", partial(self._watch_store, store))
         elif not work.controller:
-            self._start(self._watch_leader(store))
+            self._start_side_job("Watching the controllers", partial(self._watch_leader, store))
         if work.controller:
             self._start_controller(store)
         node = work.allocation.node
@@ -171,7 +173,8 @@ class _Node:
             self._agent = agent
             self._joined.set_result(store)
             if work.allocation.is_slurm and work.slurm.report_broken:
-                self._start(report_broken(agent, work.allocation.node_name, LOOK_SECONDS))
+                report = partial(report_broken, agent, work.allocation.node_name, LOOK_SECONDS)
+                self._start_side_job("Reporting failed GPUs to Slurm", report)
             departure = await agent.run()
             metrics.job_is_over = departure in (Departure.JOB_OVER, Departure.SAVED)
         if not metrics.job_is_over and work.controller:
@@ -212,11 +215,13 @@ class _Node:
         work = self._work
         name = f"controller{work.allocation.node}"
         spec = ProcessSpec(name, (*work.controller, "--name", name))
-        self._controller = self._start(ProcessKeeper(spec, work.run.logs, os.environ).run())
+        keeper = ProcessKeeper(spec, work.run.logs, os.environ, LastResort(store, self._job, name))
+        self._controller = self._start(keeper.run())
         if work.allocation.is_slurm:
             names = {node_info.node: node_info.name for node_info in work.membership.node_infos}
             workers = work.run.shape.workers
-            self._start(follow_drains(store, self._job, name, names, workers, work.slurm))
+            follow = partial(follow_drains, store, self._job, name, names, workers, work.slurm)
+            self._start_side_job("Watching Slurm's drains", follow)
 
     # Signals.
 
@@ -286,11 +291,13 @@ class _Node:
     def _watch_folder(self) -> None:
         work = self._work
         seconds = LOOK_SECONDS * (1 if work.controller else 1 + work.allocation.nodes / 200)
+        errors = ErrorLog(work.run.logs)
         while not self._is_over.wait(seconds):
-            if work.controller and self._has_store:
-                work.folder.show_life()
-            if (end := work.folder.read(End)) is not None and not self._is_over.is_set():
-                self._loop.call_soon_threadsafe(self._end, end)
+            with errors.contained("Watching the run directory"):
+                if work.controller and self._has_store:
+                    work.folder.show_life()
+                if (end := work.folder.read(End)) is not None and not self._is_over.is_set():
+                    self._loop.call_soon_threadsafe(self._end, end)
 
     async def _watch_store(self, store: Store) -> None:
         """End the job if the private etcd is lost.
@@ -355,6 +362,9 @@ class _Node:
     def _end(self, result: JobOver | End | None) -> None:
         if not self._result.done():
             self._result.set_result(result)
+
+    def _start_side_job(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
+        self._start(keep_running(name, work, self._work.run.logs))
 
     def _start(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         self._tasks.append(task := asyncio.create_task(coroutine))

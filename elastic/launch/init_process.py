@@ -20,7 +20,8 @@ import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import NoReturn
+
+from everstep.elastic.run_files.own_errors import keep_running
 
 LOOK_SECONDS = 1.0
 
@@ -35,7 +36,7 @@ def heed_sigterm() -> None:
 @asynccontextmanager
 async def init_duties() -> AsyncIterator[None]:
     """Reap orphaned processes while the block runs."""
-    reaping = asyncio.create_task(_reap_orphans())
+    reaping = asyncio.create_task(keep_running("Reaping orphaned processes", _reap_orphans))
     try:
         yield
     finally:
@@ -43,7 +44,7 @@ async def init_duties() -> AsyncIterator[None]:
         await asyncio.gather(reaping, return_exceptions=True)
 
 
-async def _reap_orphans() -> NoReturn:
+async def _reap_orphans() -> None:
     seen: set[int] = set()
     while True:
         await asyncio.sleep(LOOK_SECONDS)

@@ -14,6 +14,7 @@ from everstep.elastic.launch import requests
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import HandedIn, HealRequested, NewFault
+from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.port import Store
@@ -51,7 +52,10 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
         await asyncio.get_running_loop().run_in_executor(Threads(), storage.start, run.faults)
         await pass_injected(store, run.job, storage.expect)
 
-    tasks = asyncio.create_task(relay()), asyncio.create_task(follow_storage_faults())
+    tasks = (
+        asyncio.create_task(keep_running("Passing on requests", relay, run.logs)),
+        asyncio.create_task(follow_storage_faults()),
+    )
     try:
         yield
     finally:

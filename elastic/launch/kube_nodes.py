@@ -38,6 +38,7 @@ from everstep.elastic.protocol.keys import (
     node_of_agent,
 )
 from everstep.elastic.protocol.messages import AgentRecord, DrainRequested, DrainSource
+from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.store.port import Change, Store
 from everstep.health.node_signals import AllListed, NodeState, Unreachable
 
@@ -45,12 +46,6 @@ LOOK_SECONDS, FIRST_LOOK_SECONDS = 60.0, 2.0
 """The longest and the first interval between checks on missing agents' pods. It doubles."""
 
 Notify = Callable[[str], None]
-
-
-def _say_end(task: asyncio.Task[None], notify: Notify) -> None:
-    """Report an error in the watch on Kubernetes nodes. Training continues without the watch."""
-    if not task.cancelled() and (error := task.exception()) is not None:
-        notify(f"Stopped watching the Kubernetes nodes because of {type(error).__name__}: {error}")
 
 
 def drain_requests(
@@ -125,8 +120,7 @@ class KubeNodes:
         if not self._settings.watch and self._pods is None:
             yield
             return
-        task = asyncio.create_task(self._follow())
-        task.add_done_callback(lambda task: _say_end(task, self._notify))
+        task = asyncio.create_task(keep_running("Watching the Kubernetes nodes", self._follow))
         try:
             yield
         finally:

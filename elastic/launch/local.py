@@ -98,7 +98,7 @@ async def _inject(run: RunSpec, store: Store, clock: JobClock) -> None:
 
 
 async def _run_all(candidate: Candidate, nodes: list[LocalNode], run: RunSpec) -> Finish:
-    """Run the controller and the agents until the controller ends. A failed agent ends the run."""
+    """Run the controller and the agents until the job ends, or an agent fails for good."""
     leading = asyncio.create_task(candidate.run())
     serving = [asyncio.create_task(node.run()) for node in nodes]
     try:

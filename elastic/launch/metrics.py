@@ -23,6 +23,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.journal import Listener
+from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.port import Store
 
@@ -64,6 +65,7 @@ class ProcessMetrics:
         """Whether the job has ended. Callers set this so that Prometheus sees the end."""
         self._run = run
         self._port = port
+        self._errors = ErrorLog(run.logs)
         self._job: JobMetrics | None = None
         if port:
             from everstep.elastic.metrics.job_metrics import JobMetrics
@@ -84,7 +86,8 @@ class ProcessMetrics:
             return listener
 
         def listen(entry: JournalEntry | StepLine) -> None:
-            job.note(entry)
+            with self._errors.contained("Updating the metrics"):
+                job.note(entry)
             listener(entry)
 
         return listen
@@ -131,7 +134,8 @@ class ProcessMetrics:
         """Periodically refresh the cached statistics that keep `everstep status` fast."""
         while not over.wait(CACHE_SECONDS):
             if leads():
-                CachedStats(self._run.run_dir).read(now())
+                with self._errors.contained("Caching the job's statistics"):
+                    CachedStats(self._run.run_dir).read(now())
 
     @asynccontextmanager
     async def _pages(
@@ -152,7 +156,10 @@ class ProcessMetrics:
             now, lambda: self.job_is_over, feed, leads or (lambda: False), agents, probe
         )
         server = MetricsServer(self._run.metrics, self._port, page)
-        asking = asyncio.create_task(probe.run()) if probe is not None else None
+        asking = None
+        if probe is not None:
+            probing = keep_running("Measuring the store's latency", probe.run, self._run.logs)
+            asking = asyncio.create_task(probing)
         if feed is not None:
             feed.start()
         try:

@@ -1,15 +1,20 @@
 """A supervisor that starts one process of a run, and restarts it if it is killed.
 
-A process that exits on its own is not restarted. Either the job is over, or the process cannot join
+An agent that exits on its own is not restarted. Either the job is over, or the agent cannot join
 the job and its log says why. A process that is killed by a signal is restarted after
 RESTART_SECONDS, as a cluster manager would do, unless the restart is held back (`hold_restart`) or
 the job is over (`end_restarts`). The agent of a node that the job does not need at its current size
 is switched off.
+
+A controller that exits with an error before the job is over is restarted with growing pauses,
+unless it is refused before the job's first plan. If it keeps failing, its supervisor ends the job
+when a controller that only raises would (`elastic.leader.last_resort`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import time
@@ -18,11 +23,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.run_files.output import last_line, open_log
 
+UNCAUGHT = 1
+"""Python's exit code after an uncaught exception."""
 REFUSED = 2
-"""The exit code of a process that cannot join the job. Restarting it would not help."""
+"""The exit code of a process that cannot join the job."""
 RESTART_SECONDS = 1.0
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +54,18 @@ class ProcessRefused(RuntimeError):
 class ProcessKeeper:
     """The supervisor of the process that `spec` describes.
 
-    `has_left` is true if the process exited with one of its `leave_codes`.
+    `has_left` is true if the process exited with one of its `leave_codes`. Only a controller has
+    a `last_resort`.
     """
 
-    def __init__(self, spec: ProcessSpec, logs: Path, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        spec: ProcessSpec,
+        logs: Path,
+        environment: Mapping[str, str],
+        last_resort: LastResort | None = None,
+    ) -> None:
+        self._last_resort = last_resort
         self.spec = spec
         self.has_left = False
         self._log = logs / f"{spec.name}.log"
@@ -69,10 +87,20 @@ class ProcessKeeper:
             await self._is_on.wait()
             if self._restarts_ended:
                 return
-            status = await self._run_once()
+            try:
+                status = await self._run_once()
+            except OSError as error:
+                if await self._may_retry(REFUSED, f"it could not be started: {error}"):
+                    continue
+                raise
             if self._is_leaving:
                 self._is_leaving = False
                 continue
+            if status in (UNCAUGHT, REFUSED) and self._last_resort is not None:
+                if await self._last_resort.is_over():
+                    return
+                if await self._may_retry(status, last_line(self._log)):
+                    continue
             leave_codes = self.spec.leave_codes
             self.has_left = status in leave_codes
             if status == REFUSED or (status > 0 and leave_codes and not self.has_left):
@@ -82,7 +110,21 @@ class ProcessKeeper:
             name = signal.Signals(-status).name
             with suppress(OSError), self._log.open("a") as log:
                 log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}.\n")
+            if self._last_resort is not None and not self._restarts_ended:
+                await self._last_resort.after_error(f"it was killed by {name}")
             await asyncio.sleep(RESTART_SECONDS)
+
+    async def _may_retry(self, status: int, error: str) -> bool:
+        """Return whether to start the process again after an error, and pause first if so."""
+        resort = self._last_resort
+        if resort is None or self._restarts_ended or await resort.is_over():
+            return False
+        if status == REFUSED and not await resort.has_begun():
+            return False
+        _log.warning("%s failed and starts again (see %s): %s", self.spec.name, self._log, error)
+        await resort.after_error(error)
+        await resort.pause()
+        return True
 
     @property
     def is_up(self) -> bool:

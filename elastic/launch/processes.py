@@ -38,13 +38,17 @@ from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused
 from everstep.elastic.launch.run_spec import RunSpec, record_restart
 from everstep.elastic.launch.signals import StopHandler, on_stop_signals
 from everstep.elastic.launch.stored_job import claimed
+from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_journal, read_summary
 from everstep.elastic.run_files.output import log_error
+from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.etcd import open_etcd
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
@@ -87,7 +91,13 @@ async def _run(
     listener: Listener,
 ) -> RunResult:
     run.logs.mkdir(parents=True, exist_ok=True)
-    tail = RunTail(run.run_dir, listener)
+    errors = ErrorLog(run.logs)
+
+    def show(entry: JournalEntry | StepLine) -> None:
+        with errors.contained("Showing the job's progress"):
+            listener(entry)
+
+    tail = RunTail(run.run_dir, show)
     starting = asyncio.current_task()
     assert starting is not None
     on_stop_signals(lambda _number: starting.cancel())
@@ -109,10 +119,11 @@ async def _run(
         end = JobEnd(store, run.job, endpoints)
         on_stop_signals(StopHandler(end.request, listener, saves=run.may_save))
         variables = {**os.environ, **environment, PARENT: str(os.getpid())}
-        processes = {
-            spec.name: ProcessKeeper(spec, run.logs, variables)
-            for spec in make_specs(endpoints, network)
-        }
+        processes: dict[str, ProcessKeeper] = {}
+        for spec in make_specs(endpoints, network):
+            is_agent = bool(spec.leave_codes)
+            last_resort = None if is_agent else LastResort(store, run.job, spec.name)
+            processes[spec.name] = ProcessKeeper(spec, run.logs, variables, last_resort)
 
         def switch(node: int, on: bool) -> None:
             processes[f"agent{node}"].switch(on)

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec import UNSET, UnsetType, structs, to_builtins
 
+from everstep.elastic.agent.agent import AGENT_RESTARTS
 from everstep.elastic.agent.processes import NodeSpec, WorkerMain
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ClusterConfig
@@ -41,10 +42,12 @@ from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.bad_nodes import find_file
 from everstep.elastic.run_files.journal import Listener, Recorder
 from everstep.elastic.run_files.lines import LineFile
 from everstep.elastic.run_files.moved_dir import FollowedDir
+from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.run_dir import JOURNAL, reopen
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.job_clock import JobClock
@@ -168,6 +171,7 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         save_seconds=run.checkpoint.timeout_seconds,
         snapshot_hosts=snapshot_hosts(host, *networks) if run.has_snapshots else (),
         names_snapshot_network=run.cluster.snapshot_network is not None,
+        restarts=AGENT_RESTARTS,
     )
 
 
@@ -217,17 +221,21 @@ def make_candidate(
             shape, devices, run.health, now, recorded, checkpoint, run.rerun, run.staging
         )
 
-    def open_recorder(controller: Controller) -> Recorder:
+    errors = ErrorLog(run.logs)
+
+    def open_files(plans: Mapping[int, Plan]) -> Recorder:
         def listen(entry: JournalEntry | StepLine) -> None:
-            listener(entry)
+            with errors.contained("Showing the job's progress"):
+                listener(entry)
             if bad_nodes and isinstance(entry, FailureEntry | StragglerEntry):
-                bad_nodes.add(entry, recorder.journaled)
+                with errors.contained("Recording a bad node"):
+                    bad_nodes.add(entry, recorder.journaled)
 
         faults = tuple(fault.id for fault in run.faults)
         recorder = Recorder(
             run.run_dir,
             run.job,
-            controller.plans,
+            plans,
             listen,
             faults,
             run.inputs,
@@ -239,7 +247,11 @@ def make_candidate(
                 job=run.job, settings=run.settings, code=code, **_start_fields(run, clock)
             )
             recorder.add_entry(clock.now(), started)
-        elif recorder.has_plan and not controller.plans:
+        return recorder
+
+    def open_recorder(controller: Controller) -> Recorder:
+        recorder = open_files(controller.plans)
+        if recorder.has_plan and not controller.plans:
             # The files contain a run that the store does not know, so the job was restarted.
             with suppress(OSError):
                 reopen(run.run_dir)
@@ -259,4 +271,6 @@ def make_candidate(
         checkpoints=FolderLocation(checkpoint.location) if keeps_checkpoints else None,
         save=SaveLocation(run.save) if run.save else None,
         faults=frozenset(fault.id for fault in run.faults),
+        logs=run.logs,
+        open_journal=lambda: open_files({}),
     )

@@ -4,17 +4,23 @@ A term (one period of leadership) begins by reading the job's keys at one revisi
 controller from them. If a failed write or the end of the lease shows that the leadership is lost,
 the candidate stands by again. `run` returns when the job has ended, whichever candidate ended it.
 
+An unexpected error ends only the term, as if the process had been killed. The candidate reports it,
+resigns, and stands again after a pause (`elastic.leader.last_resort`).
+
 If the job has already ended when a term begins, the term only completes the run's files. A job
 whose files cannot be written at its end has failed, whatever its outcome was.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import traceback
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from pathlib import Path
 
-from everstep.elastic.checkpoint.retries import StorageUnreadable
+import msgspec
+
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import DomainLabels, Finish, PodTrouble
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
@@ -22,19 +28,23 @@ from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.background_writes import BackgroundWrites
 from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLocation
 from everstep.elastic.leader.election import Leadership, elected
+from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
-from everstep.elastic.protocol.keys import decode, job_prefix, position_key
+from everstep.elastic.protocol.journal.encoding import encode_entry
+from everstep.elastic.protocol.journal.job import ControllerErrorEntry
+from everstep.elastic.protocol.keys import decode, error_key, job_prefix, position_key
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.own_errors import ErrorLog, one_line
 from everstep.elastic.store.job_clock import JobClock
-from everstep.elastic.store.port import GuardFailed, LeaseLost, Store
+from everstep.elastic.store.port import GuardFailed, LeaseLost, Store, StoreRefused
 
 MakeController = Callable[[JobSnapshot, float], Controller]
 """A function that builds a controller from the job's stored state and the current time."""
 OpenRecorder = Callable[[Controller], Recorder]
 
-RETRY_SECONDS = 5.0
-"""The pause after failing to read the run's files, in which another candidate may take over."""
+MOST_CHARACTERS = 8000
+"""The length to which an error's message and traceback are cut for the store."""
 
 _log = logging.getLogger(__name__)
 
@@ -47,6 +57,9 @@ class Candidate:
     A job saves to `checkpoints` on everstep's loop, and to `save` on Megatron's. `clock` measures
     deadlines. `faults` has the ids of the faults that may be injected, and other faults in the
     store are rejected. `stop` may be called from the event loop at any time.
+
+    Tracebacks go to `logs`. `open_journal` opens the run's files without a controller, to record
+    an error at once. Otherwise the next leader records it.
     """
 
     def __init__(
@@ -63,6 +76,8 @@ class Candidate:
         checkpoints: FolderLocation | None = None,
         save: SaveLocation | None = None,
         faults: Collection[int] = (),
+        logs: Path | None = None,
+        open_journal: Callable[[], Recorder] | None = None,
     ) -> None:
         self._store = store
         self._job = job
@@ -77,6 +92,9 @@ class Candidate:
         self._faults = faults
         self.leads = False
         """Whether this candidate leads the job, or led it until its end."""
+        self._open_journal = open_journal
+        self._errors = ErrorLog(logs)
+        self._last_resort = LastResort(store, job, name)
         self._stop: StopRequested | None = None
         self._labels: DomainLabels | None = None
         self._troubles: dict[int, PodTrouble] = {}
@@ -84,7 +102,7 @@ class Candidate:
 
     def stop(self, request: StopRequested) -> None:
         """End the job now if this controller is the leader, or else as soon as it is elected."""
-        self._stop = request
+        self._stop = self._last_resort.request = request
         if self._term is not None:
             self._term.enqueue(self._stop)
 
@@ -101,25 +119,75 @@ class Candidate:
     async def run(self) -> Finish:
         """Stand by or lead until the job has ended, and return how it ended."""
         while True:
+            finish = None
             try:
-                async with elected(
-                    self._store, self._job, self._name, self._lease_seconds
-                ) as leadership:
-                    return await self._lead(leadership)
-            except asyncio.CancelledError:
-                self.leads = False
-                raise
-            except StorageUnreadable as error:
-                self.leads = False
-                if self._stop is not None:
-                    return Finish("failed", f"{self._stop.reason}, and {error}")
-                _log.warning("%s cannot lead yet, and will try again: %s", self._name, error)
-                await asyncio.sleep(RETRY_SECONDS)
+                await self._last_resort.pause()
+                finish = await self._stand()
             except (GuardFailed, LeaseLost) as error:
-                self.leads = False
                 _log.warning(
                     "%s has lost the leadership and is now a standby: %s", self._name, error
                 )
+            except StoreRefused:
+                raise
+            except Exception as error:
+                finish = await self._after_error(error, None)
+            finally:
+                self.leads &= finish is not None
+            if finish is not None:
+                return finish
+
+    async def _stand(self) -> Finish | None:
+        """Wait to be elected, and lead. Returns None if the job continues after an error."""
+        async with elected(self._store, self._job, self._name, self._lease_seconds) as leadership:
+            try:
+                return await self._lead(leadership)
+            except (GuardFailed, LeaseLost):
+                raise
+            except Exception as error:
+                return await self._after_error(error, leadership)
+
+    async def _after_error(self, error: Exception, leadership: Leadership | None) -> Finish | None:
+        """Report an error. Return the job's end if nothing is left to try."""
+        guard = leadership.guard if leadership else None
+        if line := self._errors.add(error):
+            entry = ControllerErrorEntry(
+                controller=self._name,
+                raised_at=self._clock.now(),
+                error=line[:MOST_CHARACTERS],
+                traceback="".join(traceback.format_exception(error))[-MOST_CHARACTERS:],
+            )
+            await self._store.put(error_key(self._job), encode_entry(entry), guard=guard)
+            if not await self._record_alone(entry, leadership):
+                _log.error("%s failed, and will try again: %s", self._name, line, exc_info=error)
+        line = one_line(error)[:MOST_CHARACTERS].encode(errors="replace").decode()
+        stop = await self._last_resort.after_error(line, guard)
+        if stop is None:
+            return None
+        finish = Finish(stop.outcome, stop.reason)
+        if await self._record_alone(finish, leadership):
+            return finish
+        ended = f"{stop.outcome}: {stop.reason}"
+        return Finish("failed", f"{ended}; but the run's files could not be written: {line}")
+
+    async def _record_alone(
+        self, news: ControllerErrorEntry | Finish, leadership: Leadership | None
+    ) -> bool:
+        """Write to the run's files without a controller, and return whether that has worked."""
+        if leadership is None or self._open_journal is None:
+            return False
+        # The error may be in this very code, and the caller then reports it in another way.
+        with suppress(Exception):
+            recorder = self._open_journal()
+            try:
+                recorder.record(self._clock.now(), news)
+                writes = BackgroundWrites(recorder, self._clock.now)
+                if isinstance(news, Finish):
+                    return await writes.conclude() is None
+                await writes.write(leadership.lease.lasts_until)
+                return not recorder.waiting
+            finally:
+                recorder.abandon()
+        return False
 
     async def _lead(self, leadership: Leadership) -> Finish:
         self.leads = True
@@ -135,6 +203,10 @@ class Candidate:
         written_to = int(position) if position is not None else snapshot.revision
         recorder = self._open_recorder(controller)
         recorder.record_findings(self._clock.now())
+        if error := snapshot.values.get(error_key(self._job)):
+            entry = msgspec.json.decode(error, type=ControllerErrorEntry)
+            if entry not in recorder.journaled:
+                recorder.add_entry(self._clock.now(), entry)
         writes = BackgroundWrites(recorder, self._clock.now)
         term = Term(
             self._store,

@@ -82,14 +82,12 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     Reported,
     Requested,
-    Stop,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.run_files.hardware_faults import LEASE_ENDED
 from everstep.elastic.run_files.journal import Recorder
-from everstep.elastic.run_files.output import log_error
 from everstep.elastic.store.job_clock import JobClock
-from everstep.elastic.store.port import Change, GuardFailed, LeaseLost, Store
+from everstep.elastic.store.port import Change, LeaseLost, Store
 
 TICK_SECONDS = 0.25
 """The interval between two checks of the controller's timeouts, and so the longest delay in
@@ -162,6 +160,8 @@ class Term:
         # The revisions of the latest order to stop or probe, and of the watch's latest change.
         self._announced = self._watched = self._deaf_ticks = 0
         self._ticked_at = self._monotonic()
+        self._newest_quiesce: Quiesce | None = None
+        self._is_quiesce_overwritten = False
         # By node, with the life number of its agent.
         self._connections: dict[int, tuple[int, asyncio.Task[None]]] = {}
 
@@ -170,7 +170,10 @@ class Term:
         self._events.put_nowait((0, event))
 
     async def run(self) -> Finish:
-        """Lead until the job ends. Raises GuardFailed or LeaseLost if the leadership is lost."""
+        """Lead until the job ends. Raises GuardFailed or LeaseLost if the leadership is lost.
+
+        Any other error in the controller or in a background task ends the term too.
+        """
         # From here on no change is missed, however long the first effects take.
         changes = self._store.watch(job_prefix(self._job), after=self._handled)
         for record in self._agents:
@@ -191,13 +194,6 @@ class Term:
             finish = await working
             if self._location is not None:
                 await self._location.finish()
-            return finish
-        except (GuardFailed, LeaseLost):
-            raise
-        except Exception as error:
-            # A bug must end the run's files too, with the reason.
-            finish = Finish("failed", log_error(error, self._recorder.run_dir / "logs"))
-            await self._perform([Send(Stop(finish.reason, finish.outcome)), finish])
             return finish
         finally:
             everything: list[asyncio.Task[Any]] = [working, *background]
@@ -363,6 +359,10 @@ class Term:
                     self._release_connection(node)
             if isinstance(event, AgentRecord) and is_new:
                 self._hold_connection(event)
+            if isinstance(event, Quiesce):
+                newest = self._newest_quiesce or event
+                self._is_quiesce_overwritten = event.generation < newest.generation
+                self._newest_quiesce = newest if self._is_quiesce_overwritten else event
             if isinstance(event, Reported | NodeLost | Requested):
                 self._events.put_nowait((change.revision, event))
 
@@ -400,6 +400,10 @@ class Term:
             if self._deaf_ticks * TICK_SECONDS > DEAF_SECONDS:
                 raise LeaseLost(f"Its watch of the store was silent for {DEAF_SECONDS:g} s.")
             self.enqueue(Tick())
+            if self._is_quiesce_overwritten and (order := self._newest_quiesce):
+                # A retried write has landed late, and would mislead a new agent or leader.
+                key = key_of(self._job, order)
+                await self._store.put(key, encode(order), guard=self._leadership.guard)
             age, hears = self._monotonic() - noted_at, self._watched >= self._announced
             if age > PROBE_SECONDS and hears and self._controller.phase is Phase.QUIESCING:
                 # The watch may fall silent after it has delivered the order.

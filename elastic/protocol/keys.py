@@ -139,6 +139,11 @@ def notice_key(job: str) -> str:
     return f"{job_prefix(job)}notice"
 
 
+def error_key(job: str) -> str:
+    """Return the key of a controller's latest error, which the next leader adds to the journal."""
+    return f"{job_prefix(job)}error"
+
+
 def settings_key(job: str) -> str:
     """Return the key of the settings that all processes of the job must be started with."""
     return f"{job_prefix(job)}settings"

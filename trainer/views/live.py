@@ -58,6 +58,7 @@ from everstep.elastic.protocol.journal.failures import (
 )
 from everstep.elastic.protocol.journal.job import (
     AgentsSilentEntry,
+    ControllerErrorEntry,
     DamagedFileEntry,
     FilesWrittenLateEntry,
     FinishEntry,
@@ -151,6 +152,10 @@ SENTENCES: dict[type[JournalEntry], str] = {
     CheckpointUnreadableEntry: (
         "WARNING: {member} cannot read the checkpoint. The job keeps trying for {seconds:.0f} s: "
         "{reason}"
+    ),
+    ControllerErrorEntry: (
+        "The controller ({controller}) failed and starts again, while healthy ranks train on: "
+        "{error}"
     ),
     ForkServerLostEntry: (
         "The fork server of node{node} exited ({reason}). Running workers continue, but the node "

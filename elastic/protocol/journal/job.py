@@ -106,12 +106,30 @@ class LateStartEntry(JournalEntry, frozen=True, kw_only=True, tag="late_start"):
 
 
 class TookOverEntry(JournalEntry, frozen=True, kw_only=True, tag="took_over"):
-    """Another controller became the leader of the running job."""
+    """A controller became the leader of the running job, in place of another or after an error."""
 
     generation: int
     """The job's recovery generation when the new controller took over."""
     step: int
     """The step that was in progress."""
+
+
+class ControllerErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="controller_error"):
+    """A controller raised an unexpected error, and stepped down. Healthy ranks train on.
+
+    An error that recurs has entries for its 1st, 2nd, 4th, 8th... occurrence.
+    """
+
+    identified_by = ("controller", "raised_at")
+
+    controller: str
+    """The name of the controller."""
+    raised_at: float
+    """The time of the error. The entry is later if the next leader had to write it."""
+    error: str
+    """The error's type and message."""
+    traceback: str
+    """The error's traceback."""
 
 
 class StoreOutageEntry(JournalEntry, frozen=True, kw_only=True, tag="store_outage"):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -15,9 +17,11 @@ from stage import running
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.controller import Controller
-from everstep.elastic.controller.events import Effect, Finish
+from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.takeover import JobSnapshot
-from everstep.elastic.leader import candidate, term
+from everstep.elastic.launch.job_end import wait_until_over
+from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused, ProcessSpec
+from everstep.elastic.leader import candidate, last_resort, term
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import AwaitRefusal
@@ -28,11 +32,13 @@ from everstep.elastic.protocol.messages import (
     ComponentFault,
     FaultFired,
     NodeProgress,
+    Quiesce,
     Stop,
     StopRequested,
 )
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files import journal as journal_module
+from everstep.elastic.run_files import own_errors
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.store.memory import MemoryStore
@@ -41,6 +47,12 @@ from everstep.health.events import DeviceId
 SHAPE = job_shape()
 TIMEOUT_SECONDS = 5.0
 """Spent only by a test that fails."""
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch):
+    monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
+    monkeypatch.setattr(own_errors, "LONGEST_PAUSE_SECONDS", 0.001)
 
 
 class Standby:
@@ -77,6 +89,8 @@ class Standby:
             job_clock(),
             agent_refuses=agent_refuses,
             faults=(1, 2, 3),
+            logs=run_dir / "logs",
+            open_journal=lambda: Recorder(run_dir, "job", {}, listen, open_file=open_file),
         )
 
     async def until(self, event: str) -> None:
@@ -173,22 +187,125 @@ def test_a_report_that_waits_for_others_outlives_the_leader_that_heard_it(tmp_pa
     assert line["weights_digest"] == f"{4:016x}"
 
 
-def test_the_traceback_of_a_bug_goes_to_a_log_that_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    def handle(controller: Controller, event: object, now: float) -> list[Effect]:
-        raise KeyError("a bug")
+async def store_of_running_job() -> MemoryStore:
+    store = MemoryStore()
+    for message in running().stored.values():
+        await store.put(key_of("job", message), encode(message))
+    return store
 
-    async def main() -> Finish:
-        standby = Standby(MemoryStore(), tmp_path)
-        return await asyncio.wait_for(standby.candidate.run(), TIMEOUT_SECONDS)
 
-    monkeypatch.setattr(Controller, "handle", handle)
-    finish = asyncio.run(main())
+def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
+    return Standby(store, run_dir, agent_refuses=lambda _: asyncio.Future())
+
+
+def plant_bug(monkeypatch, owner, name, times=sys.maxsize):
+    sound, left = getattr(owner, name), iter(range(times))
+
+    def buggy(*given, **named):
+        if next(left, None) is not None:
+            raise RuntimeError("a bug")
+        return sound(*given, **named)
+
+    monkeypatch.setattr(owner, name, buggy)
+
+
+PLACES = {
+    "election": (MemoryStore, "lease"),
+    "stored state": (candidate, "read_snapshot"),
+    "takeover": (Controller, "begin"),
+    "tick": (term.Term, "_lag"),
+    "files": (Recorder, "write"),
+    "threads": (threading.Thread, "start"),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_controller_that_raises_leads_again_and_stops_no_rank(tmp_path, monkeypatch, place):
+    async def main():
+        store = await store_of_running_job()
+        orders = await store.get_prefix("/everstep/job/commands/")
+        plant_bug(monkeypatch, *PLACES[place], times=2)
+        standby = unconnected(store, tmp_path)
+        leading = asyncio.create_task(standby.candidate.run())
+        await standby.until("controller_error")
+        await standby.until("took_over")
+        assert (await store.get_prefix("/everstep/job/commands/")).values == orders.values
+        standby.candidate.stop(StopRequested("enough"))
+        return await asyncio.wait_for(leading, TIMEOUT_SECONDS)
+
+    assert asyncio.run(main()) == Finish("interrupted", "enough")
     log = tmp_path / "logs" / "errors.log"
-    assert finish == Finish("failed", f"KeyError: 'a bug' (the traceback is in {log})")
-    assert log.read_text().startswith("Traceback") and "in handle" in log.read_text()
-    assert capfd.readouterr() == ("", "")
+    errors = [entry for entry in journal(tmp_path) if entry["event"] == "controller_error"]
+    assert len(errors) <= 2
+    assert errors[0]["error"] == f"RuntimeError: a bug (the traceback is in {log})"
+    assert "in buggy" in errors[0]["traceback"] and "in buggy" in log.read_text()
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("place", ["election", "stored state", "takeover", "files", "threads"])
+def test_a_job_stops_on_request_although_its_controller_always_raises(
+    tmp_path, monkeypatch, place, is_stored
+):
+    monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 600)
+    monkeypatch.setattr(own_errors, "LONGEST_PAUSE_SECONDS", 600)
+    monkeypatch.setattr(last_resort, "LOOK_SECONDS", 0.001)
+
+    async def main():
+        store, request = await store_of_running_job(), StopRequested("SIGTERM", save=True)
+        plant_bug(monkeypatch, *PLACES[place])
+        standby = unconnected(store, tmp_path)
+        if is_stored:
+            await store.put(key_of("job", request), encode(request))
+        else:
+            standby.candidate.stop(request)
+        ends = asyncio.gather(standby.candidate.run(), wait_until_over(store, "job"))
+        return await asyncio.wait_for(ends, TIMEOUT_SECONDS)
+
+    finish, stop = asyncio.run(main())
+    assert stop == Stop("SIGTERM, and the controller keeps failing: RuntimeError: a bug", "failed")
+    assert finish.outcome == "failed"
+    assert (tmp_path / "summary.json").exists() == (place in ("stored state", "takeover"))
+
+
+def keeper_of(store: MemoryStore, logs: Path, script: str) -> ProcessKeeper:
+    spec = ProcessSpec("controller0", ("/bin/sh", "-c", script))
+    return ProcessKeeper(spec, logs, {}, last_resort.LastResort(store, "job", spec.name))
+
+
+@pytest.mark.parametrize("code", [1, 2])
+def test_a_controller_that_exits_is_restarted_until_its_keeper_ends_the_job(tmp_path, code):
+    async def main():
+        store, request = await store_of_running_job(), StopRequested("Ctrl-C")
+        await store.put(key_of("job", request), encode(request))
+        keeper = keeper_of(store, tmp_path, f"echo broken; exit {code}")
+        ends = asyncio.gather(keeper.run(), wait_until_over(store, "job"))
+        return (await asyncio.wait_for(ends, TIMEOUT_SECONDS))[1]
+
+    assert asyncio.run(main()) == Stop(
+        "Ctrl-C, and the controller keeps failing: broken", "interrupted"
+    )
+
+
+def test_a_controller_that_is_refused_before_the_first_plan_is_not_restarted(tmp_path):
+    with pytest.raises(ProcessRefused, match="port in use"):
+        asyncio.run(keeper_of(MemoryStore(), tmp_path, "echo port in use; exit 2").run())
+
+
+def test_a_leader_restores_an_order_to_stop_that_a_late_write_has_replaced(tmp_path):
+    old, new = (Quiesce(generation, True, (), "a failure") for generation in (2, 3))
+
+    async def main():
+        store = MemoryStore()
+        standby = unconnected(store, tmp_path)
+        leading = asyncio.create_task(standby.candidate.run())
+        await standby.leads.wait()
+        for order in old, new, old:
+            await store.put(key_of("job", order), encode(order))
+        change = await asyncio.wait_for(anext(store.watch(key_of("job", new))), TIMEOUT_SECONDS)
+        assert change.value == encode(new)
+        leading.cancel()
+
+    asyncio.run(main())
 
 
 def test_a_candidate_stands_by_until_the_leader_is_gone(tmp_path: Path) -> None:
@@ -368,7 +485,6 @@ def test_a_candidate_leads_only_once_it_has_read_the_journal(tmp_path, monkeypat
         return read_lines(*given)
 
     monkeypatch.setattr(journal_module, "read_lines", fail_once)
-    monkeypatch.setattr(candidate, "RETRY_SECONDS", 0.0)
 
     async def main():
         store, devices = MemoryStore(), devices_of(SHAPE)
