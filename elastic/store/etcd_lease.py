@@ -162,7 +162,7 @@ class _Renewal:
             asked_at = time.monotonic()
             try:
                 left = self._renew()
-            except (grpc.RpcError, StopIteration) as error:
+            except (grpc.RpcError, EOFError) as error:
                 if needs_new_token(error):
                     self._token = None
                 elif not self._stopped.is_set():
@@ -170,11 +170,6 @@ class _Renewal:
                     if (access := self._access.renewed()) is not None:
                         self._channel.close()
                         self._connect(access)
-                pause = RETRY_SECONDS
-                continue
-            except RuntimeError as error:
-                # gRPC starts a thread for each stream, which fails at a limit of processes.
-                self._outage.failed(f"a lease could not be renewed: {error}")
                 pause = RETRY_SECONDS
                 continue
             except ValueError:
@@ -194,13 +189,13 @@ class _Renewal:
             user = {"name": self._access.user, "password": self._access.password}
             self._token = AUTHENTICATE.on(self._channel)(user, timeout=ATTEMPT_SECONDS).token
         # Each renewal opens a new stream, because an old stream would hide a restart of etcd.
-        stream = LEASE_KEEP_ALIVE.on(self._channel)(
-            iter([self._request]), timeout=self._every, metadata=call_metadata(self._token)
-        )
-        try:
-            return int(next(stream).TTL)
-        finally:
-            stream.cancel()
+        # A unary call sends the same bytes. For a stream gRPC would start threads, and its channel
+        # hangs for good if that fails at a limit of processes.
+        renew = LEASE_KEEP_ALIVE._replace(is_stream=False).on(self._channel)
+        answer = renew(self._request, timeout=self._every, metadata=call_metadata(self._token))
+        if answer is None:
+            raise EOFError("etcd closed the stream without an answer.")
+        return int(answer.TTL)
 
 
 def _reason(error: Exception) -> str:

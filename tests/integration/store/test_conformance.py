@@ -249,22 +249,19 @@ def test_any_thread_may_ask_how_long_a_lease_lasts(backend: Backend) -> None:
 
 
 def test_a_lease_is_renewed_and_revoked_despite_a_lack_of_threads(backend, monkeypatch) -> None:
-    start = threading.Thread.start
-
-    def fail_once(_: threading.Thread) -> None:
-        monkeypatch.setattr(threading.Thread, "start", start)
+    def fail(_: object) -> None:
         raise RuntimeError("can't start new thread")
 
     async def main() -> None:
         async with backend.client() as store:
             lease = await store.lease(backend.lease_seconds)
             await store.create("/held", b"1", lease)
-            monkeypatch.setattr(threading.Thread, "start", fail_once)
-            granted_until = lease.lasts_until
-            while lease.lasts_until == granted_until:
-                assert await store.get("/held")
             with monkeypatch.context() as patch:
-                patch.setattr(asyncio, "to_thread", fail_once)
+                patch.setattr(threading.Thread, "start", fail)
+                patch.setattr(asyncio, "to_thread", fail)
+                granted_until = lease.lasts_until
+                while lease.lasts_until == granted_until:
+                    assert await store.get("/held")
                 await lease.revoke()
             assert await store.get("/held") is None
 
