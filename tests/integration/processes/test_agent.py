@@ -595,8 +595,10 @@ def test_a_side_job_that_raises_runs_again_and_kills_no_worker(tmp_path, monkeyp
     async def story(node: Node) -> None:
         worker = node.spawner.workers[node.devices[0]]
         done = step_done(1, worker.spec.member, 0, 1.0, awaited=True)
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with asyncio.timeout(TIMEOUT_SECONDS) as limit:
             while len(calls) < 2:
+                # Python 3.11's wait_for may swallow the cancellation.
+                assert not limit.expired()
                 worker.send(done)
                 await node.written(lambda m: isinstance(m, NodeProgress) and done in m.reports)
         assert worker.exitcode is None
