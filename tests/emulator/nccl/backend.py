@@ -14,6 +14,7 @@ Its rules are those of torch 2.13 (torch/csrc/distributed/c10d/ProcessGroupNCCL.
   and later calls raise. `abort` then waits for the kernels of all other groups, and raises after
   the group's timeout.
 - With NCCL_P2P_DISABLE=1, as over a network, `get_error` reports the loss of a peer.
+- Once an operation has outlasted the group's timeout, `get_error` reports that for good.
 - A batch that a thread began and never ended swallows that thread's later operations.
 - `_start_coalescing` takes no device, and `shrink` clones the store.
 - The watchdog ends the process after an abort (TORCH_NCCL_ASYNC_ERROR_HANDLING), and a monitor
@@ -23,6 +24,7 @@ Its rules are those of torch 2.13 (torch/csrc/distributed/c10d/ProcessGroupNCCL.
 import json
 import os
 import threading
+import time
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -72,7 +74,8 @@ class ProcessGroupNCCL:
         self._communicators = {}
         self._batch = None
         self._collectives, self.uid = 0, next(_UIDS)
-        self._is_aborted = False
+        self._is_aborted = self._has_timed_out = False
+        self._deadlines = []
         self._has_watchdog = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
         if os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") != "0":
             threading.Thread(target=self._ask_for_dumps).start()
@@ -91,6 +94,8 @@ class ProcessGroupNCCL:
         return self._collectives
 
     def get_error(self):
+        if self._has_timed_out or any(each < time.monotonic() for each in self._deadlines.copy()):
+            return SimpleNamespace(name="TIMEOUT")
         has_failed = any(each.has_failed for each in list(self._communicators.values()))
         return SimpleNamespace(name="COMM_ERROR" if has_failed else "SUCCESS")
 
@@ -205,13 +210,26 @@ class ProcessGroupNCCL:
         status = _STATUSES.setdefault(self.uid, {"last_completed_collective": "-1"})
         number = status["last_enqueued_collective"] = str(self._collectives)
         on_end = partial(status.update, last_completed_collective=number)
-        return self._communicator().launch(operations, on_end=on_end, **how)
+        return self._launch_timed(self._communicator(), operations, on_end, **how)
+
+    def _launch_timed(self, communicator, operations, on_end=lambda: None, **how):
+        deadline = time.monotonic() + self.options._timeout.total_seconds()
+
+        def end():
+            self._has_timed_out |= deadline < time.monotonic()
+            self._deadlines.remove(deadline)
+            on_end()
+
+        begin = partial(self._deadlines.append, deadline)
+        return communicator.launch(operations, on_launch=begin, on_end=end, **how)
 
     def _message(self, make, tensors, peer):
         if _OPEN.depth:
             return self._launch([make(*tensors, peer)], None)
         pair = tuple(sorted({self._rank, peer}))
-        return Work(self._communicator(pair).launch([make(*tensors, pair.index(peer))]))
+        return Work(
+            self._launch_timed(self._communicator(pair), [make(*tensors, pair.index(peer))])
+        )
 
     def _communicator(self, ranks=None):
         """That of the whole group, or that of these ranks for messages outside of a batch."""

@@ -13,6 +13,7 @@ METHODS = {
     "_get_sequence_number_for_group": "_get_sequence_number_for_group",
     "get_error": "get_error",
     "_set_default_timeout": "_set_default_timeout",
+    "set_timeout": "_set_default_timeout",
     "all_gather_single": "_allgather_base",
     "all_gather_single_coalesced": "allgather_into_tensor_coalesced",
     "reduce_scatter_single": "_reduce_scatter_base",

@@ -64,7 +64,7 @@ class Communicator:
         self._aborted = threading.Event()
         self.has_failed = False
 
-    def launch(self, operations, *, asynchronous=True, on_end=lambda: None):
+    def launch(self, operations, *, asynchronous=True, on_launch=lambda: None, on_end=lambda: None):
         """Launch `operations` as one kernel, and return the stream that it is on.
 
         The host waits only for connections that the operations are the first to use.
@@ -88,6 +88,7 @@ class Communicator:
             hold = Hold(stream, f"NCCL's {operations[0].name}", reads, writes)
             # The hold keeps the bytes alive. The tensors are freed when their users let go of them.
             operations = [replace(each, reads=[], writes=[]) for each in operations]
+            on_launch()
             self._kernels.put((hold, on_end, operations, sends, receives))
         return stream
 
