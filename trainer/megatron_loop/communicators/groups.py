@@ -18,6 +18,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.megatron_loop.base.variables import FOREVER
 from everstep.trainer.megatron_loop.communicators import agreement, c10d
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator, Key
 from everstep.trainer.megatron_loop.communicators.connections import Connections
@@ -102,7 +103,11 @@ class Groups:
             pool.evict(pool.idle, NEW_MEMBER)
             return
         store = SignedStore(arguments["store"], assignment.spec.token, plan.generation)
+        # Kept ranks wait here while new ones import Megatron. Their workers limit that time.
+        timeout = arguments["store"].timeout
+        arguments["store"].set_timeout(FOREVER)
         agreed = self._agreed = agreement.of_world(store, rank, size, pool.inventory())
+        arguments["store"].set_timeout(timeout)
         broken = [key for key, it in pool.idle.items() if it.identity in agreed.shares]
         pool.evict(broken, "some communicators were not kept by all of their members")
 
