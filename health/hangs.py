@@ -103,6 +103,11 @@ class StackSnapshot:
     unfinished: Mapping[str, int] = field(default_factory=dict)
     """For each process group in which a rank's GPU has collectives left to finish, the number of
     the first one."""
+    is_preparing: bool = False
+    """Whether the rank's host is busy with work that is done once, such as building data indexes or
+    compiling. If that takes too long, the GPU is not at fault."""
+    exceeded_timeout: float = 0.0
+    """The timeout that the rank's pending collective has outlasted, in seconds, or 0."""
 
     @property
     def name(self) -> str:
@@ -222,7 +227,7 @@ def _among_ranks(ranks: Sequence[StackSnapshot]) -> Hang:
     is_local = len({rank.device.node for rank in stuck}) == 1
     if (
         is_local
-        and not any(rank.is_saving for rank in stuck)
+        and not any(rank.is_saving or rank.is_preparing for rank in stuck)
         and (len(stuck) < len(ranks) or len(ranks) == 1)
     ):
         return _hang(Cause.STUCK, stuck, waiting)

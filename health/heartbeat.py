@@ -87,6 +87,9 @@ class Heartbeat(msgspec.Struct, frozen=True):
     patience_seconds: float = 0.0
     """The time before which the worker never counts as hung, even if it falls silent. A rank on
     Megatron's loop sets it outside a training step, and for long work on the host within one."""
+    timeout_seconds: float = 0.0
+    """The wait after which a rank on Megatron's loop counts as hung despite its patience, if some
+    rank's collective has timed out. It is 0 for other workers."""
 
 
 class _Running(NamedTuple):

@@ -20,6 +20,9 @@ all workers of a node wait too long, the node cannot know the cause. It reports 
 controller decides once all nodes have done so. A reduced-TP guest replica that awaits its next step
 learns no deadline, because the deadlines of the ranks that it waits for decide.
 
+A rank on Megatron's loop may have a deadline far beyond Megatron's timeout, for example at a start.
+Between the two its stall is *tentative*, and counts only if a collective has timed out on any node.
+
 A worker may announce a pause in which it cannot send heartbeats, for example to export a profile.
 During the pause only `Stopped` applies, and the node does not count as stalled.
 
@@ -57,8 +60,9 @@ class Stalled:
     """The report that all workers of a node have waited too long. This alone is not a failure.
 
     `workers` has the stack traces of all workers. The other fields describe one worker: among those
-    with the lowest `generation`, the one that has waited longest. A rank of a reduced-TP replica
-    that is idle between steps is chosen only if there is no other worker.
+    with the lowest `generation`, one whose collective has timed out, or else the one that has
+    waited longest. A rank of a reduced-TP replica that is idle between steps is chosen only if
+    there is no other worker.
     """
 
     device: DeviceId
@@ -69,6 +73,18 @@ class Stalled:
     waiting_seconds: float
     deadline: Deadline
     workers: tuple[StackSnapshot, ...] = ()
+    has_timed_out: bool = False
+    """Whether the worker's collective has outlasted the timeout of its process group."""
+    is_tentative: bool = False
+    """Whether some worker of the node still has time, unless a collective has timed out."""
+
+    @property
+    def gist(self) -> object:
+        """The part of the report whose changes the controller must learn at once."""
+        # Ranks may still move in a tentative stall, and old stacks would blame the wrong one.
+        moving = self.workers if self.is_tentative else ()
+        states = [(rank.is_waiting, rank.is_preparing) for rank in moving]
+        return self.generation, self.has_timed_out, self.is_tentative, states
 
     @property
     def awaits_step(self) -> bool:
@@ -239,9 +255,14 @@ class Liveness:
         if len(stalls) < len(verdicts) or any(worker.is_signaled for worker in workers):
             return None
         longest = min(
-            stalls, key=lambda s: (s.generation, s.awaits_step, -s.waiting_seconds), default=None
+            stalls,
+            key=lambda s: (s.generation, s.awaits_step, not s.has_timed_out, -s.waiting_seconds),
+            default=None,
         )
-        return longest and replace(longest, workers=self._stack_snapshot())
+        is_tentative = any(stall.is_tentative for stall in stalls)
+        return longest and replace(
+            longest, workers=self._stack_snapshot(), is_tentative=is_tentative
+        )
 
     def _attend(self, now: float) -> None:
         self._attention += min(now - self._called_at, 2 * look_seconds(self._settings))
@@ -305,6 +326,11 @@ class Liveness:
         if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
             # After the backend's timeout, the missing worker could not be identified anymore.
             deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")
+        is_tentative, exceeded = deadline is None, 0.0
+        if 0 < newest.timeout_seconds < waiting and waiting > self._settings.progress_floor_seconds:
+            exceeded = newest.stack_snapshot.exceeded_timeout if newest.stack_snapshot else 0.0
+            basis = "the timeout of its process group, as from --distributed-timeout-minutes"
+            deadline = deadline or Deadline(exceeded or newest.timeout_seconds, basis)
         if deadline is None:
             return None
         return Stalled(
@@ -315,4 +341,6 @@ class Liveness:
             generation=current.generation,
             waiting_seconds=waiting,
             deadline=deadline,
+            has_timed_out=exceeded > 0,
+            is_tentative=is_tentative,
         )

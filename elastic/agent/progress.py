@@ -91,7 +91,7 @@ class PendingProgress:
 
     def record_stall(self, stall: Stalled | None) -> bool:
         """Record whether the node's workers are all stuck, and return whether to report now."""
-        if _generation(stall) != _generation(self._stall):
+        if (stall and stall.gist) != (self._stall and self._stall.gist):
             self._stall_is_reported = False
         self._stall = stall
         return not self._stall_is_reported
@@ -107,10 +107,6 @@ class PendingProgress:
         return NodeProgress(
             self._node, reports, statuses, self._stall, self.throttle_reasons.by_device()
         )
-
-
-def _generation(stall: Stalled | None) -> int:
-    return stall.generation if stall is not None else 0
 
 
 def fresh_status(member: Member) -> WorkerStatus:

@@ -59,7 +59,7 @@ class HealthConfig(Settings):
     """Hang timeout, in seconds, for a phase whose duration has not been measured yet. It applies
     during each reconfiguration and the first step after it, to saves, and to kernel compilation. On
     Megatron's loop it also applies to the start, the first two steps, the first evaluation and CUDA
-    graph capture."""
+    graph capture, but a collective still ends at its own timeout (docs/hardware.md)."""
     data_timeout_seconds: Seconds = 600.0
     """Seconds that a worker may wait for the samples of a step. After that, the read counts as an
     exception of the data set (docs/user-code.md). While a worker waits, `everstep status` shows

@@ -4,7 +4,8 @@ When all workers of a node are waiting for other ranks, the node cannot tell for
 reports that it is *stalled*, and under which plan (`health.liveness`). As long as some node is not
 stalled, there is no deadlock: either a worker there is computing and has its own timeout, or the
 node's agent is gone and its lease will expire. If all nodes are stalled, a message was lost
-although no connection broke, and only the backend's timeout would end the wait.
+although no connection broke, and only the backend's timeout would end the wait. A tentative stall
+counts only once a collective has timed out, on whichever node.
 
 Workers that have committed the job's last step are ignored. The report that a stall is over arrives
 with a delay, so all nodes must be stalled for longer than that delay.
@@ -103,4 +104,7 @@ class Stalls:
                 return None
             # A guest that awaits a step is in no deadlock unless other ranks are.
             stalls += [] if stall.awaits_step else [stall]
-        return max(stalls, key=lambda stall: stall.waiting_seconds, default=None)
+        timed_out = [stall for stall in stalls if stall.has_timed_out]
+        if not timed_out and any(stall.is_tentative for stall in stalls):
+            return None
+        return max(timed_out or stalls, key=lambda stall: stall.waiting_seconds, default=None)

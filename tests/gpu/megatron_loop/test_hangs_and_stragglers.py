@@ -64,13 +64,49 @@ def test_hangs_in_a_pipeline_with_tensor_parallelism_on_two_nodes(stock, tmp_pat
 @pytest.mark.parametrize("phase", ["rebuild", "evaluation", "checkpoint"])
 def test_a_hang_outside_a_step_ends_after_the_distributed_timeout(stock, tmp_path, phase):
     flags = *FLAGS, "--save saved --save-interval 5 --distributed-timeout-minutes 1"
-    settings = (*IMPATIENT, "health.progress_initial_seconds=40")
+    settings = IMPATIENT
+    if phase != "evaluation":
+        # The other rank waits for a vote there, and not in a collective.
+        settings += ("health.progress_initial_seconds=40",)
     job = run_job(tmp_path, *flags, faults=[stuck(0, phase, replica=1)], settings=settings)
 
     (stall,) = job.entries("stalled")
     assert "--distributed-timeout-minutes" in stall["reason"]
     assert blamed(job) == ([] if phase == "checkpoint" else [("node0/1", "hang")])
     check_same_bits(job, stock(*FLAGS, ranks=2))
+
+
+@pytest.mark.chaos
+def test_a_hang_in_the_second_step_ends_at_the_timeout_after_init(tmp_path):
+    flags = *FLAGS, "--distributed-timeout-seconds-after-init 20"
+    job = run_job(tmp_path, *flags, faults=[stuck(1, "backward", replica=1)], settings=IMPATIENT)
+
+    (stall,) = job.entries("stalled")
+    assert "more than 20 s (the timeout of its process group" in stall["reason"]
+    assert blamed(job) == [("node0/1", "hang")]
+
+
+@pytest.mark.chaos
+def test_a_kept_rank_waits_for_a_new_one_beyond_the_timeout(stock, tmp_path):
+    flags = *FLAGS, "--distributed-timeout-minutes 1"
+    faults = [kill(3, "forward", replica=1, heal_at_step=0)]
+    settings = ["health.quiesce_timeout_seconds=300"]
+    job = run_job(tmp_path, *flags, faults=faults, settings=settings, patches=[import_slowly])
+
+    check_in_place(job, stock(*FLAGS, ranks=2), kept=[1])
+
+
+def import_slowly():
+    """A patch: the new process of a recovery in place takes over a minute to reach the script."""
+    from everstep.trainer.megatron_loop.rank.rank import Rank
+
+    run = Rank.run
+
+    def run_late(rank, assignment):
+        time.sleep(70 * assignment.plan.is_in_place)
+        run(rank, assignment)
+
+    Rank.run = run_late
 
 
 @pytest.mark.chaos

@@ -8,11 +8,32 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from everstep.trainer.megatron_loop.communicators.c10d import all_groups
+
+
+class GroupTimeout(NamedTuple):
+    """A process group's timeout, and whether NCCL's watchdog has ever seen it expire."""
+
+    name: str
+    seconds: float
+    has_expired: bool
+
+
+def timeouts() -> list[GroupTimeout]:
+    """Return the present timeouts of this rank's process groups."""
+    found = []
+    for group in all_groups():
+        backend = _backend_of(group) or _backend_of(group, "cpu")
+        # Not every backend has options.
+        with suppress(AttributeError, RuntimeError):
+            seconds = backend.options._timeout.total_seconds()
+            has_expired = _error_of(backend) == "TIMEOUT"
+            found.append(GroupTimeout(group.group_name, seconds, has_expired))
+    return found
 
 
 def collectives_begun() -> dict[str, int]:
@@ -51,9 +72,14 @@ def failed_groups() -> list[str]:
 
 def has_failed(backend: Any) -> bool:
     """Return whether torch's watchdog has seen an error of NCCL, which a timeout is not."""
+    return _error_of(backend) == "COMM_ERROR"
+
+
+def _error_of(backend: Any) -> str:
     with suppress(AttributeError, RuntimeError):
-        return bool(backend.name() == "nccl" and backend.get_error().name == "COMM_ERROR")
-    return False
+        if backend.name() == "nccl":
+            return str(backend.get_error().name)
+    return ""
 
 
 def _comparable_groups() -> Iterator[tuple[str, Any]]:
@@ -63,7 +89,7 @@ def _comparable_groups() -> Iterator[tuple[str, Any]]:
             yield f"{group.group_desc} ({group.group_name})", group
 
 
-def _backend_of(group: Any) -> Any:
+def _backend_of(group: Any, device: str = "cuda") -> Any:
     with suppress(RuntimeError):
-        return group._get_backend(torch.device("cuda"))
+        return group._get_backend(torch.device(device))
     return None

@@ -23,6 +23,7 @@ from everstep.health.hangs import StackSnapshot
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.communicators import status
+from everstep.trainer.megatron_loop.watch.collective_timer import CollectiveTimer
 from everstep.trainer.megatron_loop.watch.host_work import HostWork
 
 _PYTHON: Final = re.compile(rf"<|{re.escape(sysconfig.get_path('stdlib'))}/(?!\w+-packages/)")
@@ -31,10 +32,11 @@ _PLUMBING: Final = re.compile(
     r"|/torch/(distributed/(distributed_c10d|c10d_logger)|nn/modules/module|autograd/|utils/_c)"
 )
 _IN_COLLECTIVE: Final = re.compile(
-    r"/torch/(distributed/(distributed_c10d|rendezvous)\.py|cuda/\w+\.py:\d+ synchronize$)"
+    r"/torch/distributed/(distributed_c10d|rendezvous)\.py"
     # The link to guests is not a torch.distributed group. The host waits there while it connects.
     r"|/ntp/padded/guest_link\.py"
 )
+_AWAITS_GPU: Final = re.compile(r"/torch/cuda/\w+\.py:\d+ synchronize$")
 _IN_EVERSTEP: Final = re.compile(
     r"/trainer/megatron_loop/(?!adapter/|communicators/|warm_up/)"
     r"|/adapter/steps/joint_writes\.py|/elastic/(rendezvous|snapshots)/"
@@ -53,6 +55,11 @@ _AWAITS_HELPERS: Final = re.compile(r"/torch/utils/data/|/_inductor/async_compil
 """The stack frames in which a rank sleeps while another process reads data or compiles for it."""
 _AWAITS_SNAPSHOT: Final = re.compile(r"/snapshots\.py:\d+ before_update$")
 """The wait for the copy of a snapshot, which first pins its memory if that is new."""
+_ADDED_WORK: Final = re.compile(
+    r"/megatron_loop/(state/|snapshots/(snapshots|pinned_buffers)\.py)|/resume\.py:\d+ _load$"
+    r"|/elastic/snapshots/|/trainer/process/profiler\.py"
+)
+"""The stack frames in which everstep loads or takes a snapshot, or writes a profile."""
 
 
 def identity_of(assignment: Assignment) -> StackSnapshot:
@@ -74,6 +81,11 @@ class Locator:
         """The stream on which the rank computes. The training thread sets it."""
         self.host_worked_at = 0.0
         """When the host was last seen at work in a long wait, for example on a file."""
+        self.everstep_worked_at = 0.0
+        """When the rank was last seen in long work that it would not have under torchrun."""
+        self.timer = CollectiveTimer()
+        self._frames: list[str] = []
+        self._begun: dict[str, int] = {}
         self._host_work = HostWork()
         self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (gpu,))
         self._drained: Future[None] | None = None
@@ -89,10 +101,11 @@ class Locator:
         is_rare: bool,
         is_reading: bool,
         has_lasted: bool,
+        is_cold: bool = False,
     ) -> StackSnapshot:
         """Return the training thread's stack, and whether the thread waits for another rank.
 
-        The GPU and the process groups are queried only if `has_lasted` is true, which means that
+        The GPU and the flight recorder are queried only if `has_lasted` is true, which means that
         the rank has made no progress for some time. `is_reading` means that the rank is in its data
         loader, and so is not waiting for another rank.
         """
@@ -100,20 +113,37 @@ class Locator:
         shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
         if not has_lasted:
             self._drained, self._host_work = None, HostWork()
+        now, begun = time.monotonic(), status.collectives_begun()
+        is_in_collective = any(map(_IN_COLLECTIVE.search, frames))
+        is_pending = has_lasted and not is_reading and (is_in_collective or not self._is_gpu_idle())
         is_waiting = not is_reading and (
             not has_lasted
-            or any(map(_IN_COLLECTIVE.search, frames))
+            or is_pending
+            or any(map(_AWAITS_GPU.search, frames))
             or any(map(_IN_EVERSTEP.search, frames[:1]))
-            or not self._is_gpu_idle()
         )
-        if has_lasted and self._is_host_working(frames, is_waiting):
-            self.host_worked_at = time.monotonic()
+        is_on_host = has_lasted and not is_pending
+        is_working = is_on_host and self._is_host_working(frames, is_waiting)
+        has_rare_work = self._is_capturing or any(map(_RARE.search, frames))
+        if is_working:
+            self.host_worked_at = now
+        if is_on_host and any(map(_ADDED_WORK.search, frames)):
+            self.everstep_worked_at = now
+
+        # Until the GPU is queried, only the stack shows whether the rank is still in the same wait.
+        is_same_wait = begun == self._begun and (
+            is_pending if has_lasted else frames == self._frames
+        )
+        self._frames, self._begun = frames, begun
+        exceeded = self.timer.exceeded(status.timeouts(), now, has_moved=not is_same_wait)
         return replace(
             identity,
             stack=tuple("/".join(frame.split("/")[-2:]) for frame in shown[:FRAMES]),
-            begun=status.collectives_begun() if has_lasted else {},
+            begun=begun if has_lasted else {},
             unfinished=status.first_unfinished() if has_lasted else {},
-            is_rare=is_rare or self._is_capturing or any(map(_RARE.search, frames)),
+            is_rare=is_rare or has_rare_work,
+            is_preparing=(is_cold and is_working) or (has_rare_work and not is_waiting),
+            exceeded_timeout=exceeded if is_pending else 0.0,
             is_waiting=is_waiting,
             step=step,
         )
@@ -125,7 +155,7 @@ class Locator:
     def _is_host_working(self, frames: list[str], is_waiting: bool) -> bool:
         if is_waiting:
             # A host that waits for its GPU uses the CPU too, so its threads say nothing.
-            return any(map(_AWAITS_SNAPSHOT.search, frames)) and self._is_gpu_idle()
+            return any(map(_AWAITS_SNAPSHOT.search, frames))
         return self._host_work.is_under_way() or any(map(_AWAITS_HELPERS.search, frames))
 
     def _is_gpu_idle(self) -> bool:

@@ -10,6 +10,10 @@ Outside `train_step`, a script may do anything at any interval, so earlier steps
 There it gets at least the timeout of Megatron's process groups, as it does under torchrun. So does
 a rank that is seen working on its host within a step, for example to write a file.
 
+All of these deadlines end early once a collective has outlasted its timeout (`collective_timer`).
+That does not apply while its peers wait for a rank only because of everstep: one that loads a
+snapshot, or compiles what the others have kept through a recovery.
+
 The ranks of a replica at a reduced TP degree are monitored in the same way, but have no timeout
 while they wait for their next step.
 """
@@ -67,11 +71,16 @@ class RankLog(ActivityLog):
     All time counts as waiting for other ranks, except the time spent in the data loader.
     """
 
-    def __init__(self, assignment: Assignment, patience: Callable[[], float] = float) -> None:
+    def __init__(
+        self,
+        assignment: Assignment,
+        patience: Callable[[], float] = float,
+        timeout: Callable[[], float] = float,
+    ) -> None:
         member, now = assignment.spec.member, time.monotonic()
         super().__init__(member.device, member.incarnation, now)
         self.identity = identity_of(assignment)
-        self._patience, self._beating = patience, threading.Lock()
+        self._patience, self._timeout, self._beating = patience, timeout, threading.Lock()
         self.reported_patience = 0.0
         self.reads_since: float | None = None
         self._training_thread = threading.get_ident()
@@ -111,7 +120,12 @@ class RankLog(ActivityLog):
             # The training thread ends a long wait before it lowers the patience.
             patience = self.reported_patience = self._patience()
             beat = super().heartbeat(now)
-        beat = structs.replace(beat, stack_snapshot=self.identity, patience_seconds=patience)
+        beat = structs.replace(
+            beat,
+            stack_snapshot=self.identity,
+            patience_seconds=patience,
+            timeout_seconds=self._timeout(),
+        )
         if since is None:
             return beat
         reading = replace(beat.current, activity=Activity.DATA, own_seconds=max(0.0, now - since))
@@ -125,7 +139,7 @@ class Watch:
         self._link, self._gpu, spec = link, gpu.index, assignment.spec
         self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
-        self._log = RankLog(assignment, self._patience)
+        self._log = RankLog(assignment, self._patience, self._timeout)
         self._locator = Locator(gpu.index, spec.health.heartbeat_seconds)
         self._fault_points: FaultPoints | None = None
         self.follow(gpu, assignment)
@@ -148,6 +162,8 @@ class Watch:
         self._in_step_since: float | None = None
         self.step = self._next_step = assignment.plan.resume_step
         self._steps_begun, self._has_nccl_failed = 0, False
+        self._caught_up_at = 0.0
+        """When the rank was last seen preparing what other ranks may have had ready."""
         self._activity = Activity.REBUILD
         self.show(Activity.REBUILD)
 
@@ -202,6 +218,8 @@ class Watch:
         if step is not None:
             self.step, self._next_step, self._steps_begun = step, step + 1, self._steps_begun + 1
             self._locator.stream = current_stream()
+            # Megatron may have lowered the timeouts, which the next long wait reads again.
+            self._locator.timer.longest_timeout = 0.0
             self._own_time.step_begins()
         now, generation = time.monotonic(), self._assignment.plan.generation
         self._log.begin(activity, self.step, now, generation=generation, cold=self._is_cold)
@@ -253,10 +271,19 @@ class Watch:
         if began and time.monotonic() - began >= self._assignment.spec.health.heartbeat_seconds:
             self._report_patience()
 
+    @property
+    def _megatrons_timeout(self) -> float:
+        waits = self._waits
+        return waits.timeout_after_first_step if self._steps_begun > 1 else waits.timeout_at_start
+
+    def _timeout(self) -> float:
+        """Return the time that the rank's current work may keep others waiting in a collective."""
+        excused_until = max(self._caught_up_at, self._locator.everstep_worked_at)
+        return self._megatrons_timeout + max(0.0, excused_until - self._log.waits_since)
+
     def _patience(self) -> float:
         """Return the time that the rank's current work may take, whatever earlier steps took."""
-        waits, is_later = self._waits, self._steps_begun > 1
-        seconds = waits.timeout_after_first_step if is_later else waits.timeout_at_start
+        seconds = max(self._megatrons_timeout, self._locator.timer.longest_timeout)
         if self._activity is Activity.SAVING:
             return max(seconds, self._assignment.spec.health.progress_initial_seconds)
         is_steady = self._in_step_since and self._locator.host_worked_at < self._log.waits_since
@@ -295,6 +322,7 @@ class Watch:
         health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
+        least = min(least, self._megatrons_timeout)
         awaits_step = self._activity is Activity.AWAITING_STEP
         has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
         # Until the script uses its GPU, asking for a stream might create the CUDA context.
@@ -306,7 +334,11 @@ class Watch:
             is_rare=is_saving,
             is_reading=self._log.reads_since is not None,
             has_lasted=has_lasted,
+            is_cold=self._is_cold,
         )
+        plan = self._assignment.plan
+        if found.is_preparing and (plan.is_in_place or plan.guests):
+            self._caught_up_at = time.monotonic()
         return replace(
             found, next_step=self._next_step, awaits_step=awaits_step, is_saving=is_saving
         )

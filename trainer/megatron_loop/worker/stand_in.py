@@ -51,10 +51,12 @@ class StandIn:
             return None
         # A guest may have started a step since its last heartbeat.
         where = replace(last.stack_snapshot, stack=(PLACE,), begun={}, awaits_step=False)
+        waited = last.waiting_seconds or 0.0
         return structs.replace(
             last,
-            waiting_seconds=(last.waiting_seconds or 0.0) + now - heard_at,
+            waiting_seconds=waited + now - heard_at,
             finished=(),
             patience_seconds=max(last.patience_seconds, self._patience),
-            stack_snapshot=replace(where, unfinished={}, is_waiting=True),
+            timeout_seconds=max(last.timeout_seconds, waited + self._patience),
+            stack_snapshot=replace(where, unfinished={}, is_waiting=True, exceeded_timeout=0.0),
         )
