@@ -169,6 +169,7 @@ def _checks() -> dict[str, Check]:
         "in place, warm spare": in_place.warm_spare,
         "hangs, endless kernel": hangs.hung_kernel,
         "hangs, NCCL error": hangs.nccl_error,
+        "hangs, timeout": hangs.timeout,
         "Megatron's loop, delayed scaling": megatron_loop.delayed_fp8,
         "Megatron's loop, CUDA graphs": megatron_loop.cuda_graphs,
         "Megatron's loop, shrinking with graphs": partial(

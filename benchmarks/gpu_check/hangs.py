@@ -9,7 +9,7 @@ from benchmarks.gpu_check.in_place import SHORT_WAITS, lacks
 from benchmarks.gpu_check.session import Row, Session, promise
 from benchmarks.lib.megatron_jobs import launchers
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import ConnectionLostEntry, HangEntry
+from everstep.elastic.protocol.journal.failures import ConnectionLostEntry, HangEntry, StalledEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.health.hangs import Cause
 
@@ -39,10 +39,25 @@ def nccl_error(session: Session) -> Iterator[Row]:
     yield promise("the error is seen before any timeout", first.startswith("NCCL reported"), first)
 
 
-def _train(session: Session, failure: str, environment: dict[str, str]) -> list[JournalEntry]:
+def timeout(session: Session) -> Iterator[Row]:
+    """Deadlock the second step, which has no learned deadline, and keep one host from leaving."""
+    if lacking := lacks(session, 2):
+        yield lacking
+        return
+    flags = "--kill-in 2 --distributed-timeout-minutes 1"
+    journal = _train(session, "timeout", {}, flags)
+    reason = next((it.reason for it in journal if isinstance(it, StalledEntry)), "")
+    yield promise("torch's watchdog reports the timeout", "timeout of its process group" in reason)
+    named = [device for it in journal if isinstance(it, HangEntry) for device in it.devices]
+    yield promise("a GPU that has drained is not blamed", not named, ", ".join(named))
+
+
+def _train(
+    session: Session, failure: str, environment: dict[str, str], flags: str = "--kill-in 6"
+) -> list[JournalEntry]:
     folder = session.folder / f"hang-{failure}"
     launcher = launchers.everstep(settings=[*SHORT_WAITS, "health.progress_floor_seconds=15"])
     launcher = replace(launcher, environment=environment)
-    flags = f"--tensor-model-parallel-size 2 --train-iters 10 --kill-in 6 --failure {failure}"
+    flags = f"--tensor-model-parallel-size 2 --train-iters 10 --failure {failure} {flags}"
     launchers.run(launcher, folder, 2, launchers.TINY, flags, limit_seconds=session.limit_for(2))
     return [*read_journal(folder / "run")]

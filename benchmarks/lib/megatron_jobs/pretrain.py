@@ -11,6 +11,7 @@ import signal
 import time
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from functools import partial, wraps
 from inspect import signature
 from pathlib import Path, PosixPath
@@ -37,10 +38,18 @@ def _close_connections() -> None:
     time.sleep(10)
 
 
+def _outlast_timeout() -> None:
+    """Wait in a collective that the peer never joins, and stay stuck on the host after that."""
+    torch.distributed.all_reduce(torch.zeros(1, device="cuda"))
+    torch.cuda.synchronize()
+    time.sleep(3600)
+
+
 FAILURES: dict[str, Callable[[], None]] = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "kernel": lambda: torch.cuda._sleep(10**14),
     "connection": _close_connections,
+    "timeout": _outlast_timeout,
 }
 
 
@@ -70,6 +79,9 @@ class Progress:
     def train_step(self, call: Callable[[], Any], iteration: int, **_: Any) -> Any:
         """Note that an iteration begins."""
         if self._started is not None:
+            if get_args().failure == "timeout":
+                # Beside a more patient group, only the watchdog can tell that a timeout is over.
+                torch.distributed.new_group(timeout=timedelta(hours=1))
             free, total = torch.cuda.mem_get_info()
             _record("start", at=self._started, used_bytes=total - free)
         self._iteration, self._microbatches, self._started = iteration + 1, 0, None

@@ -63,10 +63,10 @@ def test_gpu_check_finds_that_ranks_recover_in_place(tmp_path):
 
 
 @pytest.mark.chaos
-def test_gpu_check_finds_a_hung_kernel_and_an_error_of_nccl(tmp_path):
+def test_gpu_check_finds_a_hung_kernel_an_error_of_nccl_and_a_timeout(tmp_path):
     output = tmp_path / "gpu-check.json"
     run("benchmarks.gpu_check", "--cpu", "--only", "hangs", "--output", output)
-    assert [row["verdict"] for row in json.loads(output.read_text())["rows"]] == ["holds"] * 3
+    assert [row["verdict"] for row in json.loads(output.read_text())["rows"]] == ["holds"] * 5
 
 
 @pytest.mark.chaos
