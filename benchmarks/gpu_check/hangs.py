@@ -10,6 +10,7 @@ from benchmarks.gpu_check.session import Row, Session, promise
 from benchmarks.lib.megatron_jobs import launchers
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import ConnectionLostEntry, HangEntry, StalledEntry
+from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.health.hangs import Cause
 
@@ -49,7 +50,10 @@ def timeout(session: Session) -> Iterator[Row]:
     reason = next((it.reason for it in journal if isinstance(it, StalledEntry)), "")
     yield promise("torch's watchdog reports the timeout", "timeout of its process group" in reason)
     named = [device for it in journal if isinstance(it, HangEntry) for device in it.devices]
-    yield promise("a GPU that has drained is not blamed", not named, ", ".join(named))
+    was_replaced = any(isinstance(it, RanksKeptEntry) and it.kept_ranks == 1 for it in journal)
+    yield promise(
+        "a GPU that has drained is not blamed", was_replaced and not named, ", ".join(named)
+    )
 
 
 def _train(
