@@ -7,7 +7,6 @@ Prometheus sees one job however many controllers it has.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -18,6 +17,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.metrics.agent_metrics import StoreProbe, agent_families
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.series import gauge
+from everstep.elastic.run_files.own_errors import ErrorLog, one_line
 from everstep.elastic.run_files.run_reader import RunReader
 
 READ_SECONDS = 1.0
@@ -27,15 +27,13 @@ END_SECONDS = 10.0
 STORE_SECONDS = 10.0
 """The time without an answer after which the store counts as unreachable."""
 
-_log = logging.getLogger(__name__)
-
 
 class JobFeed(threading.Thread):
     """A thread that feeds the run's files into the job's metrics until `finish` is called.
 
     `has_read` becomes true once the existing content has been read. Until then the counters are too
     low, and Prometheus would mistake their rise for new events. `problem` says why reading has
-    stopped, if it has.
+    failed, until another line has been read.
     """
 
     def __init__(self, run_dir: Path, metrics: JobMetrics) -> None:
@@ -47,19 +45,25 @@ class JobFeed(threading.Thread):
         self._is_over = threading.Event()
 
     def run(self) -> None:
-        """Read the new journal and step lines once a second."""
+        """Read the new journal and step lines once a second, also after an error."""
+        errors = ErrorLog()
+        while True:
+            is_last = self._is_over.is_set()
+            with errors.contained("Reading the run's files for the metrics"):
+                self._read()
+            if is_last:
+                return
+            self._is_over.wait(READ_SECONDS)
+
+    def _read(self) -> None:
         try:
-            while True:
-                is_last = self._is_over.is_set()
-                for entry in self._reader.read():
-                    self.metrics.add(entry)
-                self.has_read = True
-                if is_last:
-                    return
-                self._is_over.wait(READ_SECONDS)
+            for entry in self._reader.read():
+                self.metrics.add(entry)
+                self.problem = None
         except Exception as error:
-            self.problem = f"The run's files cannot be read: {type(error).__name__}: {error}"
-            _log.exception("The run's files cannot be read, so the job's metrics are not updated.")
+            self.problem = f"The run's files cannot be read: {one_line(error)}"
+            raise
+        self.has_read |= self.problem is None
 
     def finish(self) -> None:
         """Read the remaining journal and step lines, and stop the thread."""

@@ -1,0 +1,24 @@
+"""The thread that reads the run's files for the metrics."""
+
+from threading import Event
+from unittest.mock import Mock
+
+from everstep.elastic.metrics import page
+
+
+def test_the_feed_reads_on_after_an_error(tmp_path, monkeypatch):
+    outcomes, has_added = [OSError("the storage is away"), ["an entry"]], Event()
+
+    def read(_):
+        outcome = outcomes.pop(0) if outcomes else []
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    monkeypatch.setattr(page, "READ_SECONDS", 0.001)
+    monkeypatch.setattr(page.RunReader, "read", read)
+    feed = page.JobFeed(tmp_path, Mock(add=lambda _: has_added.set()))
+    feed.start()
+    assert has_added.wait(60)
+    feed.finish()
+    assert feed.has_read and feed.problem is None
