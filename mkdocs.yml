@@ -67,6 +67,7 @@ nav:
       - bad-nodes.md
   - How recovery works:
       - fault-tolerance.md
+      - failure-policy.md
       - in-place.md
       - reduced-tp.md
       - parallelism.md

@@ -278,6 +278,23 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
         "The next failure will cost more. Run `everstep status` to see the reason and the remedy.",
     )
     yield Alert(
+        "EverstepKeepsFailing",
+        f"{of_job('everstep_retrying', window='1m')} == 1\n  unless {over}",
+        "10m",
+        "warning",
+        "{{ $labels.job }} keeps failing with the same error",
+        "The job retries, and halts if the error lasts. Run `everstep status` to see the error.",
+    )
+    yield Alert(
+        "EverstepSuspectGpusTrain",
+        f"max by ({JOB}, gpus) (everstep_suspect_gpus_in_use{{{selector}}}) > 0\n"
+        f"  unless on ({JOB}) {over}",
+        "2m",
+        "warning",
+        "{{ $labels.job }} trains on suspect GPUs: {{ $labels.gpus }}",
+        "They keep failing or computing wrong results, but the job cannot do without them.",
+    )
+    yield Alert(
         "EverstepOneSnapshotCopy",
         f"{of_job('everstep_snapshot_copies', window='1m')} == 1\n"
         f"  and {highest('everstep_snapshot_copies')} > 1\n  unless {over}",

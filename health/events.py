@@ -26,6 +26,12 @@ class DeviceId(NamedTuple):
     def __str__(self) -> str:
         return f"node{self.node}/{self.index}"
 
+    @classmethod
+    def parse(cls, name: str) -> DeviceId:
+        """Return the GPU with a name such as node3/0."""
+        node, index = name.removeprefix("node").split("/")
+        return cls(int(node), int(index))
+
 
 class FaultKind(StrEnum):
     """The kinds of failure that everstep distinguishes."""

@@ -197,6 +197,26 @@ tests:
         eval_time: 30m
         exp_samples: [{labels: '{alertname="EverstepProtectionLowered", job="fires"}', value: 1}]
 
+  - name: EverstepKeepsFailing
+    interval: 1m
+    input_series:
+      - {series: 'everstep_retrying{job="fires"}', values: '0x5 1x15'}
+      - {series: 'everstep_retrying{job="nearly"}', values: '0x5 1x8 0x8'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepKeepsFailing"})
+        eval_time: 18m
+        exp_samples: [{labels: '{alertname="EverstepKeepsFailing", job="fires"}', value: 1}]
+
+  - name: EverstepSuspectGpusTrain
+    interval: 1m
+    input_series:
+      - {series: 'everstep_suspect_gpus_in_use{job="fires", gpus="node0/0, node0/1"}', values: '2x10'}
+      - {series: 'everstep_suspect_gpus_in_use{job="nearly", gpus="node0/0, node0/1"}', values: '2 stale'}
+    promql_expr_test:
+      - expr: sum by (alertname, job, gpus) (ALERTS{alertstate="firing", alertname="EverstepSuspectGpusTrain"})
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="EverstepSuspectGpusTrain", job="fires", gpus="node0/0, node0/1"}', value: 1}]
+
   - name: EverstepOneSnapshotCopy
     interval: 1m
     input_series:

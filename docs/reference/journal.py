@@ -27,6 +27,7 @@ does not know.
 """
 _TYPE_NAMES: dict[type[types.Type], str] = {
     types.StrType: "string",
+    types.EnumType: "string",
     types.IntType: "integer",
     types.FloatType: "number",
     types.BoolType: "boolean",

@@ -13,9 +13,11 @@ from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import StoreProbe
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.page import JobFeed, ProcessPage
+from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotCostEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
+    BansEntry,
     DeviceSpeedsEntry,
     FailureEntry,
     HangEntry,
@@ -61,6 +63,10 @@ RUN: tuple[JournalEntry | StepLine, ...] = (
     SnapshotCostEntry(at=3.0, generation=1, step=0, buffers=3, overhead=0.01),
     StragglerEntry(at=3.0, device="node0/0", step=0, slowness=2.0, reason=""),
     DeviceSpeedsEntry(at=3.0, step=0, slowest={"node0/0": 2.0}),
+    BansEntry(at=3.0, bans=[Ban(
+        subject=Subject.GPUS, source=Source.WRONG_RESULTS, reason="", devices=("node0/0",),
+        is_in_use=True, generation=1,
+    )]),
     HangEntry(at=3.0, cause="stuck", devices=[], step=1, reason="", workers={}),
     FailureEntry(
         at=3.0, id="1", kind="hang", severity="transient", device="node0/0", member=None,

@@ -6,6 +6,7 @@ from typing import Final
 from docs.reference import (
     api,
     commands,
+    failure_policy,
     fault_kinds,
     journal,
     megatron_names,
@@ -17,6 +18,7 @@ from docs.reference import (
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "api.md": api.page,
     "commands.md": commands.page,
+    "failure-policy.md": failure_policy.page,
     "fault-kinds.md": fault_kinds.page,
     "journal.md": journal.page,
     "megatron-names.md": megatron_names.page,

@@ -43,6 +43,7 @@ from everstep.elastic.agent.progress import PendingProgress, WorkerReport, is_aw
 from everstep.elastic.checkpoint.manifest import Tier
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -385,6 +386,8 @@ class AgentMachine:
             case AgentRecord() | Failed() | NodeAlive() | NodeReport() | UpdateRequested():
                 return []
             case ScaleRequested() | ScaleState() | LeaderAlive() | RollbackRequested():
+                return []
+            case FailureRecord():
                 return []
         assert_never(event)
 

@@ -113,12 +113,16 @@ class HealthConfig(Settings):
     """Seconds that one collective of a training step may take before it counts as hung. On
     Megatron's loop, `--distributed-timeout-minutes` limits collectives instead, and this setting
     adds to the time that the ranks get to pause for a planned restart."""
+    max_restarts: int = Field(default=0, ge=0)
+    """Number of restarts that any error gets before it may halt the job, which `--max-restarts`
+    sets. Many errors get more (docs/failure-policy.md)."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
-    """Number of recoveries and other reconfigurations that a run may have. One more halts the job.
-    """
+    """Number of recoveries that a job may have after its start. One more halts it. On everstep's
+    loop, planned reconfigurations count too."""
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
     """Number of consecutive recoveries that may pass without completing (committing) a training
-    step. One more halts the job, because the failure would most likely repeat."""
+    step. One more halts the job, because the failure would most likely repeat. Megatron's loop
+    first waits out errors of storage and the network (docs/failure-policy.md)."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
     quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,

@@ -1,23 +1,18 @@
 """The workers' reports of numerical faults, and the controller's response. This module is pure.
 
 The workers agree among themselves on the diagnosis of an anomaly (`trainer.own_loop.rerun`). If a
-GPU is at fault, its process is killed, which is then handled as an ordinary failure. A GPU with
-transient errors is removed once it has had too many.
+GPU is at fault, its process is killed, which is then handled as an ordinary failure.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.events import Effect, Send
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RunsComparedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
-from everstep.elastic.protocol.topology import Member
-from everstep.health.events import DeviceId, FaultKind
-from everstep.health.formatting import duration
+from everstep.health.events import FaultKind
 
 _DESCRIPTIONS = {
     AnomalyKind.NAN: "the loss or a gradient was nan",
@@ -31,14 +26,13 @@ _DESCRIPTIONS = {
 
 
 class Anomalies:
-    """A job's numerical faults (anomalies), and the transient errors of each GPU."""
+    """A job's numerical faults (anomalies)."""
 
     def __init__(self, settings: RerunConfig) -> None:
         self.settings = settings
         self._rollbacks: list[int] = []
         self._newest_difference = -1
         self._known: set[str] = set()
-        self._transients: defaultdict[DeviceId, list[float]] = defaultdict(list)
 
     def record(self, anomaly: Anomaly) -> list[Effect]:
         """Record a numerical fault, and kill (fence) the workers that are to blame.
@@ -59,9 +53,6 @@ class Anomalies:
                 # The GPU is healthy, and a new process reopens its files and connections.
                 kind, evidence = FaultKind.PROCESS_EXIT, anomaly.reason
             effects += (Send(Fence(member, kind, evidence)) for member in anomaly.suspects)
-        elif anomaly.diagnosis is Diagnosis.TRANSIENT:
-            for suspect in anomaly.suspects:
-                effects += self._add_transient(suspect, anomaly.at)
         return effects
 
     def record_difference(self, done: StepDone) -> list[Effect]:
@@ -84,15 +75,6 @@ class Anomalies:
             return False
         self._rollbacks.append(step)
         return True
-
-    def _add_transient(self, suspect: Member, at: float) -> list[Effect]:
-        window = self.settings.transient_window_seconds
-        errors = self._transients[suspect.device]
-        errors[:] = [*(earlier for earlier in errors if earlier > at - window), at]
-        if len(errors) < self.settings.transients_before_report:
-            return []
-        evidence = f"{len(errors)} transient errors within {duration(window)}"
-        return [Send(Fence(suspect, FaultKind.SDC, evidence))]
 
 
 def describe(anomaly: Anomaly) -> str:

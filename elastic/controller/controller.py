@@ -12,6 +12,7 @@ store, whichever phase the previous leader was lost in (`Controller.begin`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, get_args
 
 from everstep.elastic.checkpoint.manifest import Tier
@@ -19,6 +20,7 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller import journal_entries
+from everstep.elastic.controller.checkpointing import record_save, refuse_checkpoint, save_if_due
 from everstep.elastic.controller.draining import Draining
 from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import (
@@ -37,11 +39,10 @@ from everstep.elastic.controller.events import (
     Tick,
 )
 from everstep.elastic.controller.failures import Incident
-from everstep.elastic.controller.job import JobInputs, LoopReport
+from everstep.elastic.controller.job import Check, JobInputs, LoopReport
 from everstep.elastic.controller.loops import create_job
 from everstep.elastic.controller.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.profiles import Profiles
-from everstep.elastic.controller.refused_checkpoints import refuse_checkpoint
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
 from everstep.elastic.controller.updates import NO_STAGING, Staging
@@ -124,7 +125,7 @@ class Controller:
         staging: Staging = NO_STAGING,
     ) -> None:
         self._recorded = recorded
-        progress = recorded.generation, recorded.plans, recorded.committed
+        progress = recorded.generation, recorded.plans, recorded.committed, recorded.record
         inputs = JobInputs(shape, devices, limits, checkpoints, reruns, *progress)
         self._job = create_job(inputs, staging, now)
         self._draining = Draining(self._job)
@@ -173,8 +174,8 @@ class Controller:
             )
         self._job.phases.begin_event()
         effects = handler(self, event, now)
-        if self.phase not in OVER and isinstance(event, Tick):
-            effects += self._job.after_tick(now)
+        if self.phase not in OVER:
+            effects += self._job.after_event(now, is_tick=isinstance(event, Tick))
         if self.phase not in OVER:
             effects += self._draining.dismiss()
         return effects
@@ -242,7 +243,7 @@ class Controller:
         # An update may crash or run out of memory on any GPU, and the old command then returns.
         is_trial = job.updates.is_on_trial(generation)
         is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
-        is_excused |= job.attempts.is_excused(event, generation, job.step_in_flight())
+        is_excused |= job.errors.is_excused(event, generation, job.step_in_flight())
         if is_new and not is_excused:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
@@ -272,7 +273,7 @@ class Controller:
     def _component_fault(self, event: ComponentFault, now: float) -> list[Effect]:
         """Record an injected fault."""
         self._job.failures.record_component_fault(event)
-        self._job.attempts.record_other_cause(self._job.step_in_flight())
+        self._job.errors.record_other_cause(self._job.step_in_flight())
         return [journal_entries.component_fault_entry(event)]
 
     def _node_alive(self, event: NodeAlive, now: float) -> list[Effect]:
@@ -295,7 +296,7 @@ class Controller:
         """Record a node's committed steps, saves and stalls, and how a training script ended."""
         job = self._job
         result: list[Effect] = []
-        job.slow.throttle_reasons[event.node] = event.throttle_reasons
+        job.slow.record_throttling(event.node, event.throttle_reasons)
         plan = job.plan
         for note in event.reports:
             if isinstance(note, StepDone):
@@ -305,8 +306,7 @@ class Controller:
             else:
                 result += self._record_report(note, now)
         job.stalls.record_stall(event.node, event.stall)
-        result += job.quarantine_culprits(now)
-        return job.after_reports() + result
+        return job.after_reports(result, now)
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record a node's progress during a recovery, and end the job if training is complete.
@@ -333,10 +333,7 @@ class Controller:
         return [*result, *self._job.forget_plans(), *self._end_or_improve(now)]
 
     def _end_or_improve(self, now: float) -> list[Effect]:
-        job = self._job
-        if ending := job.complete_if_done(now) or job.halt_if_diverged(now):
-            return ending
-        return self._draining.improve(now)
+        return self._job.complete_if_done(now) or self._draining.improve(now)
 
     def _checkpoints_found(self, event: CheckpointsFound, now: float) -> list[Effect]:
         """Record which checkpoints exist."""
@@ -362,7 +359,9 @@ class Controller:
         first starting, it starts without the late workers if spares can replace them.
         """
         job, limits = self._job, self._job.limits
-        job.await_first_agent(now)
+        if not job.plans and not job.members.has_agent:
+            # The time for the start runs from the first agent's registration.
+            job.quiescence.extend(now, job.start.seconds)
         job.quiescence.postpone(event.lag)
         result = job.end_if_saved(now)
         if self._job.phases.is_interrupted:
@@ -388,8 +387,8 @@ class Controller:
             return job.announce(
                 "agents did not kill their hung workers", True, now, ask_agents=True
             )
-        waited, job.quiescence.has_fenced = job.quiescence.timeout_seconds, True
-        job.quiescence.extend(now, limits.quiesce_timeout_seconds)
+        waited = job.quiescence.timeout_seconds
+        job.quiescence.record_fences(now, limits.quiesce_timeout_seconds)
         evidence = (
             f"did not stop for generation {job.generation} within {duration(waited)} and was killed"
         )
@@ -404,13 +403,13 @@ class Controller:
         """Replan for a lost connection, a deadlock or a better plan. Request a save that is due."""
         job = self._job
         result = self._check_waits(job.unfinished(), now)
-        checks = (
+        checks: tuple[Check, ...] = (
             self._draining.rescale,
             self._draining.improve,
             self._draining.mitigate_stragglers,
             *job.running_checks(),
             job.advance_update,
-            job.save_if_due,
+            partial(save_if_due, job),
         )
         for check in checks:
             result = result if self._job.phases.is_interrupted else result + check(now)
@@ -507,7 +506,7 @@ class Controller:
             case SignsDropped():
                 return [SignsDroppedEntry(node=note.node, count=note.count)]
             case FaultFired():
-                job.attempts.record_other_cause(job.step_in_flight())
+                job.errors.record_other_cause(job.step_in_flight())
                 return [journal_entries.fault_entry(note)]
             case ForkServerLost():
                 return [journal_entries.fork_server_entry(note)]
@@ -517,7 +516,7 @@ class Controller:
     def _record_report(self, note: object, now: float) -> list[Effect]:
         """Pass a report to the part of the job that it concerns."""
         job = self._job
-        if job.attempts.may_be_garbage(note):
+        if job.errors.may_be_garbage(note):
             return []
         match note:
             case UserCodeSlow():
@@ -528,7 +527,7 @@ class Controller:
                 self._profiles.record(note, now)
                 return [journal_entries.profile_entry(note)]
             case ShardWritten() | Finalized() | SaveFailed() | SaveSkipped():
-                return job.tiers.record(note, now) + job.clean_after(note)
+                return record_save(job, note, now)
             case CheckpointRefused():
                 return refuse_checkpoint(job, note, now)
             case UpdateChecked():
@@ -538,7 +537,7 @@ class Controller:
             case PhaseDone() if note.generation == job.generation:
                 return job.record_phase(note)
             case ConnectionLost() if note.generation == job.generation:
-                job.record_lost_connection(note, now)
+                job.record_lost_connection(note.member, now, note.detail)
                 return [ConnectionLostEntry(member=str(note.member), detail=note.detail)]
             case _ if isinstance(note, LoopReport):
                 return job.record_report(note, now)

@@ -32,6 +32,10 @@ class DeviceQuarantine:
         """Return the quarantined devices."""
         return self._quarantine.held(now)
 
+    def release_times(self, now: float) -> dict[DeviceId, float]:
+        """Return the time at which each quarantined device may be used again."""
+        return {device: self._quarantine.release_at(device) or now for device in self.held(now)}
+
     def record_failure(self, failure: FailureEvent, now: float) -> list[Effect]:
         """Record the failure of a device or its process, which may quarantine the device."""
         return self.blame(failure.device, failure.severity, now)

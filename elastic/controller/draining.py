@@ -7,6 +7,8 @@ spare it, the job saves at once (`Job.save_before_drain`).
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import drained_entry
@@ -98,12 +100,12 @@ class Draining:
         ):
             return []
         if released := slow.release(job.step_in_flight(), now):
-            job.members.changes += 1
+            job.members.reconsider()
             return released
         overdue = slow.overdue(now)
         # Tried once for each situation, so that a plan that gains too little is not repeated.
         if self._mitigated == (known := (slow.changes, job.members.changes, overdue)):
-            slow.sets_batch_split = bool(slow.slowness or slow.left_out)
+            slow.settle()
             return []
         self._mitigated, least = known, job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
@@ -125,7 +127,7 @@ class Draining:
         shutting down. It keeps the nodes that merely have a hardware warning or a drain request.
         """
         waits: list[Effect] = []
-        while nodes := self._job.placed_nodes(situation.leaving):
+        while nodes := placed_nodes(self._job, situation.leaving):
             needed = self._job.planner.still_needed(situation, plan)
             if needed is None:
                 names = ", ".join(f"node{node} drains" for node in nodes)
@@ -157,3 +159,8 @@ def let_go(job: Job, agent: AgentRecord) -> list[Effect]:
     """Tell a draining agent that it may exit."""
     job.members.dismiss(agent.node, agent.life)
     return [Send(Leave(agent.node, agent.life)), drained_entry(agent.node, agent.life)]
+
+
+def placed_nodes(job: Job, devices: Collection[DeviceId]) -> list[int]:
+    """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
+    return sorted({m.device.node for m in job.placed if m.device in devices})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from everstep.elastic.controller.events import Effect, Finish, Send
 from everstep.elastic.controller.phases import Phases, Transition
@@ -36,6 +36,17 @@ class Ending:
     """Whether the journal says that the job is waiting for its final checkpoint."""
     is_urgent: bool = False
     """Whether the job may be killed before its deadline."""
+
+    def after_rollback(self, step: int) -> Ending | None:
+        """Return what remains of this shutdown once the job has rolled back to `step`.
+
+        A job that had finished training must repeat its unsaved last steps, and so does not end.
+        """
+        return None if self.outcome == "completed" else replace(self, after=min(self.after, step))
+
+    def record_request(self, generation: int, at: float) -> None:
+        """Record that the workers of `generation` were asked for the final checkpoint."""
+        self.asked_in, self.asked_at = generation, at
 
 
 def end(phases: Phases, outcome: str, reason: str) -> list[Effect]:

@@ -20,10 +20,10 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.adoption import Adoption
 from everstep.elastic.controller.anomalies import Anomalies
-from everstep.elastic.controller.attempts import Attempts
 from everstep.elastic.controller.commits import Commits
 from everstep.elastic.controller.device_quarantine import DeviceQuarantine
 from everstep.elastic.controller.ending import Ending
+from everstep.elastic.controller.errors import PlanErrors
 from everstep.elastic.controller.events import Effect, ForgetPlan, Send, SnapshotsFound
 from everstep.elastic.controller.fabrics import Fabrics
 from everstep.elastic.controller.failures import Failures
@@ -37,9 +37,6 @@ from everstep.elastic.controller.membership import Membership
 from everstep.elastic.controller.pending_reruns import PendingReruns
 from everstep.elastic.controller.phases import Phase, Phases, Transition
 from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.read_retries import ReadRetries
-from everstep.elastic.controller.recoveries import Recoveries
-from everstep.elastic.controller.same_error import SameError
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.controller.scaling import Scaling, planned_size
 from everstep.elastic.controller.slow_devices import SlowDevices
@@ -52,6 +49,7 @@ from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.sizes import range_of, size_problem
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import StalledEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -59,19 +57,16 @@ from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, PlanEntry
 from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
-    ConnectionLost,
+    CheckpointRefused,
     DeviceNotice,
     Failed,
     PhaseDone,
     Quiesce,
     RecoveryPhase,
     RollbackRequested,
-    SaveFailed,
-    SaveReport,
     SaveRequested,
     ScaleRequested,
     ScriptReport,
-    ShardWritten,
     SnapshotDamaged,
     SnapshotWritten,
     StepDone,
@@ -83,7 +78,7 @@ from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, pu
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.classify import NodeGone, classify
-from everstep.health.events import DeviceId, Severity
+from everstep.health.events import DeviceId
 
 Check = Callable[[float], list[Effect]]
 """A function of the time that acts if something is due."""
@@ -104,21 +99,23 @@ class JobInputs:
     generation: int
     plans: Mapping[int, Plan]
     committed: Mapping[Member, int]
+    record: FailureRecord
 
 
 class Job(ABC):
     """The controller's state of a job, whichever loop it trains with.
 
-    `plans` has the most recent plans, by generation number. A loop commits each step up to
-    `commit_lag` steps late.
+    `plans` has the most recent plans, by generation number.
 
-    A loop's constructor sets `updates` and calls `_track_saves`. The loop implements the abstract
-    methods and the hooks that it needs. It may add to other methods, but never replaces one.
+    A loop's constructor sets `updates` and `errors`, and calls `_track_saves`. The loop implements
+    the abstract methods and the hooks that it needs. It may add to other methods, but never
+    replaces one. Other modules read a job and call its methods, but assign nothing in it.
     """
 
     updates: Updates
+    errors: PlanErrors
 
-    def __init__(self, inputs: JobInputs, now: float, *, commit_lag: int) -> None:
+    def __init__(self, inputs: JobInputs, now: float) -> None:
         shape, devices, limits = inputs.shape, inputs.devices, inputs.limits
         self.fabrics = Fabrics()
         self._shape, self.limits, self.checkpoint_settings = shape, limits, inputs.checkpoints
@@ -140,7 +137,7 @@ class Job(ABC):
         self.phases = Phases()
         start_seconds = shape.start_seconds or limits.spawn_timeout_seconds
         self.pending_reruns = PendingReruns(shape, plan)
-        self._start = Start(self.members, self.pending_reruns, start_seconds)
+        self.start = Start(self.members, self.pending_reruns, start_seconds)
         self.quiescence = Quiescence((), now, start_seconds)
         self.adoption = Adoption(())
         self._announced: Quiesce | None = None
@@ -160,13 +157,9 @@ class Job(ABC):
         self.history_since = newest_return(self.plans)
         """The latest generation that rolled back. Steps of earlier generations do not count."""
         self.failures = Failures()
-        same_error = SameError(shape.workers, self.scaling.nodes_at_start)
-        self.attempts = Attempts(self.plans, same_error, commit_lag)
-        self.recoveries = Recoveries(limits, min(self.plans, default=self.generation))
         self.stalls = Stalls()
         self.slow_user_code = SlowUserCode(limits)
         self.anomalies = Anomalies(inputs.reruns)
-        self.read_retries = ReadRetries(inputs.checkpoints.timeout_seconds)
 
     def _track_saves(self, saves: Saves, inputs: JobInputs, now: float) -> None:
         """Set up the checkpoint tiers, with `saves` for the shared location."""
@@ -214,6 +207,10 @@ class Job(ABC):
     @abstractmethod
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Handle a NaN, a loss spike, corrupted state or an error in user code."""
+
+    @abstractmethod
+    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Load an older checkpoint if the plan's is damaged, or the same if it was unreadable."""
 
     @abstractmethod
     def running_checks(self) -> Sequence[Check]:
@@ -272,11 +269,11 @@ class Job(ABC):
         reason = "a rollback on request needs Megatron's loop with everstep's hooks"
         return [RollbackRefusedEntry(request=request.id, reason=reason)]
 
-    def after_reports(self) -> list[Effect]:
-        """Return the effects that must precede those of the reports that a node has just sent."""
-        return []
+    def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Add to the `effects` of the reports that a node has just sent."""
+        return effects
 
-    def after_tick(self, now: float) -> list[Effect]:
+    def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
         """Do what is due in every phase."""
         return []
 
@@ -299,15 +296,6 @@ class Job(ABC):
     def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
         """Add to an order to stop what becomes of the ranks' processes."""
         return quiesce
-
-    @property
-    def _falls_back(self) -> bool:
-        """Whether only a shortcut has failed, so that the next recovery counts toward no limit."""
-        return False
-
-    def halt_if_diverged(self, now: float) -> list[Effect]:
-        """End a running job whose model no longer learns."""
-        return []
 
     # The present plan and its workers.
 
@@ -360,10 +348,6 @@ class Job(ABC):
         """Return the nodes that the latest plan needs, which may not leave the job."""
         return frozenset(member.device.node for member in self.involved())
 
-    def placed_nodes(self, devices: Collection[DeviceId]) -> list[int]:
-        """Return the nodes on which the job currently trains with any of the GPUs in `devices`."""
-        return sorted({m.device.node for m in self.placed if m.device in devices})
-
     def step_in_flight(self) -> int:
         """Return the step after the last one that is known to be committed."""
         return self.commits.newest + 1
@@ -377,19 +361,14 @@ class Job(ABC):
 
     def start_without_late_workers(self, now: float) -> list[Effect]:
         """Start or halt a job whose workers were not all ready in time."""
-        verdict = self._start.without_late_workers(self.shape, self.saves, self.tiers)
+        verdict = self.start.without_late_workers(self.shape, self.saves, self.tiers)
         if isinstance(verdict, NoPlan):
             return self.halt(verdict.reason, now)
         return [verdict, *self.plan_now(now)]
 
-    def await_first_agent(self, now: float) -> None:
-        """Extend the job's startup timeout for as long as no node's agent has registered."""
-        if not self.plans and not self.members.has_agent:
-            self.quiescence.extend(now, self._start.seconds)
-
     def begin_after(self, generation: int) -> None:
         """Continue the plan numbering of an earlier run, whose last plan was `generation`."""
-        self.generation = self.recoveries.first_generation = max(self.generation, generation + 1)
+        self.generation = max(self.generation, generation + 1)
 
     # Failures.
 
@@ -419,7 +398,7 @@ class Job(ABC):
         if isinstance(failed, DeviceNotice):
             placed = False
         elif placed:
-            self.attempts.record_failure(failed, self.step_in_flight())
+            self.errors.record_failure(failed, self.step_in_flight())
         if placed:
             self.failures.record_interruption(failed.failure)
         return failure_entry(
@@ -430,40 +409,9 @@ class Job(ABC):
             generation=max(self.plans, default=0),
         )
 
-    def close_attempt(self, step: int) -> list[Effect]:
-        """Judge the latest plan, unless the job is about to run another size or command anyway."""
-        plan = self.plan
-        if (
-            plan is None
-            or self.scaling.is_resized(self.shape)
-            or self.updates.is_on_trial(plan.generation)
-        ):
-            return []
-        return self.attempts.close(plan, step, self.shape.workers)
-
-    def quarantine_culprits(self, now: float) -> list[Effect]:
-        """Quarantine the GPUs whose repeated error ended when other GPUs ran the step."""
-        if not self.attempts.is_overcome(self.commits.newest):
-            return []
-        result: list[Effect] = []
-        for device in self.attempts.culprits(self.placed):
-            result += self.quarantine.blame(device, Severity.FATAL, now)
-            if self.members.is_ready(device):
-                self.quarantine.record_return(device, now)
-        self.attempts.acquit()
-        self.members.changes += 1
-        return result
-
-    def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
-        """Record a worker's report that it lost a connection under the latest plan."""
-        is_building = self.phases.at_event is Phase.REBUILDING
-        self.suspect(lost.member, now, lost.detail if is_building else "")
-
-    def suspect(self, member: Member, now: float, building: str = "") -> None:
-        """Record that the worker `member` lost its connection to another worker.
-
-        If that happened while it was creating process groups, `building` is the error message.
-        """
+    def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
+        """Record that a worker of the latest plan lost its connection to another worker."""
+        building = detail if self.phases.at_event is Phase.REBUILDING else ""
         cause = f"{member} lost a connection that no failure explains"
         if slow := self.slow_user_code.reason:
             cause = f"{member} timed out in a collective, because {slow}"
@@ -514,11 +462,6 @@ class Job(ABC):
         because it is unknown which one is broken.
         """
         self.generation += 1
-        if self._falls_back:
-            self.recoveries.first_generation += 1
-        elif (exhausted := self._exhausted(cause, urgent)) is not None:
-            return self.halt(exhausted, now)
-        reverted = self._revert_failing_size(cause) if urgent and not self._falls_back else []
         self.resize(now)
         if self._announced is not None:
             # Not every agent may have received the announcement that this one replaces.
@@ -530,17 +473,7 @@ class Job(ABC):
         quiesce = self._with_processes(quiesce, now)
         entry = self.quiesce(quiesce, now)
         self.phases.move(Transition.ANNOUNCE)
-        return [*reverted, Send(quiesce), entry, *self.plan_if_quiesced(now)]
-
-    def _exhausted(self, cause: str, urgent: bool) -> str | None:
-        """Count a new recovery, and return the reason to halt if it exceeds a limit."""
-        # An announcement that replaces an unplanned one belongs to the same recovery.
-        if not self.is_announced and not self.recoveries.are_too_many(self.generation):
-            self.recoveries.count(urgent, self.commits.newest)
-            if urgent:
-                for saves in self.tiers.values():
-                    saves.record_failure()
-        return self.recoveries.exceeded(cause, self.generation)
+        return [Send(quiesce), entry, *self.plan_if_quiesced(now)]
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Begin waiting for the job's live workers to stop training and report their progress."""
@@ -559,10 +492,10 @@ class Job(ABC):
     def plan_if_quiesced(self, now: float) -> list[Effect]:
         """Make the next plan if all workers have stopped and reported."""
         if not self.plans:
-            is_due = self._start.is_due(self.planner, self.saves)
+            is_due = self.start.is_due(self.planner, self.saves)
         else:
             is_due = not self.quiescence.awaited and not self._awaits_nodes(now)
-        return self.plan_now(now) if is_due and not self._awaits_storage(now) else []
+        return self.plan_now(now) if is_due else []
 
     def retry_plan(self, now: float) -> list[Effect] | None:
         """Try again to make a plan that had to wait. Returns None if no plan is due yet."""
@@ -583,10 +516,6 @@ class Job(ABC):
             waits = self.shape.return_seconds or self.limits.spawn_timeout_seconds
         return now < self._short_since + waits
 
-    def _awaits_storage(self, now: float) -> bool:
-        """Return whether the next plan is delayed, because the last one could not read storage."""
-        return self.ending is None and not self.read_retries.is_due(now)
-
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
         answers = self.quiescence.answers
@@ -603,7 +532,6 @@ class Job(ABC):
         self.placed, self._participants = _members(plan)
         self._announced = None
         self.await_adoption(self.involved())
-        self.attempts.begin()
         # The answers' steps are not needed again, so `commits` reuses their mapping.
         held = answers.committed if plan.source_layout else {}
         for member in (took_part - self.placed).union(plan.newcomers):
@@ -612,7 +540,7 @@ class Job(ABC):
         if plan.rolls_back:
             self.history_since = plan.generation
             self.tiers.discard_steps(plan.generation, plan.resume_step)
-            self._rewind_ending(plan.resume_step - 1)
+            self.ending = self.ending and self.ending.after_rollback(plan.resume_step - 1)
         self.tiers.follow(self.plans, self.placed)
         entries = plan_entries(self.plan_entry(plan, before, lost_steps), plan, before, answers)
         self.phases.move(Transition.PLAN)
@@ -680,7 +608,6 @@ class Job(ABC):
         """Record that all workers train under `plan`."""
         self.ran, self.running_since = plan.generation, at
         self.failures.forget_first()
-        self.read_retries.reset()
         # Freeing so many answers takes time, so it is done now and not in a recovery.
         self.quiescence = Quiescence((), 0.0, 0.0)
         result: list[Effect] = [RunningEntry(generation=plan.generation)]
@@ -738,16 +665,6 @@ class Job(ABC):
             self.shape = dataclasses.replace(self.shape, replicas=size)
             self.scaling.record_resize(self.shape, now)
 
-    def _revert_failing_size(self, cause: str) -> list[Effect]:
-        """Return to the previous size if the job keeps failing before a step at its new one."""
-        if self.has_trained or self.ending:
-            return []
-        if (size := self.scaling.record_failure(self.shape)) is None:
-            return []
-        reason = f"it could not train at a size of {self.shape.replicas}: {cause}"
-        self.shape = dataclasses.replace(self.shape, replicas=size)
-        return self.scaling.revert(self.failures.with_first_failure(reason), self.generation)
-
     def advance_update(self, now: float) -> list[Effect]:
         """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
         updates = self.updates
@@ -772,33 +689,13 @@ class Job(ABC):
         is_clean = self._update_generation == self.generation and self.ending is None
         return self.updates.checked if is_clean else None
 
-    # Checkpoints.
-
-    def save_if_due(self, now: float) -> list[Effect]:
-        """Request a save that is due by time or must be retried, and abandon a late save."""
-        if self.ending is not None:
-            # An ending job requests its last save separately.
-            return []
-        checks = (saves.check(self.commits.newest, now) for saves in self.tiers.values())
-        return [effect for effects in checks for effect in effects]
-
-    def clean_after(self, report: SaveReport) -> list[Effect]:
-        """Delete the files of an abandoned save once all workers have finished writing them.
-
-        `report` is one worker's report about that save.
-        """
-        if not isinstance(report, ShardWritten | SaveFailed):
-            return []
-        if self.ending is not None or report.checkpoint.step == self.shape.steps - 1:
-            # The job's last step is saved again.
-            return []
-        return self.tiers[report.tier].clean_after(report.checkpoint, report.member)
-
     # The end.
 
-    def begin_ending(self, outcome: str, reason: str, after: int, deadline: float) -> Ending:
+    def begin_ending(
+        self, outcome: str, reason: str, after: int, deadline: float, *, is_urgent: bool = False
+    ) -> Ending:
         """Have the job end once a later step than `after` is saved, or else at `deadline`."""
-        self.ending = Ending(self.phases, outcome, reason, after, deadline)
+        self.ending = Ending(self.phases, outcome, reason, after, deadline, is_urgent=is_urgent)
         return self.ending
 
     def stop_saved(
@@ -818,17 +715,6 @@ class Job(ABC):
         self.ending.deadline = min(self.ending.deadline, deadline)
         self.ending.is_urgent |= is_urgent
         return self.end_if_saved(now)
-
-    def _rewind_ending(self, step: int) -> None:
-        """Adjust a shutdown in progress after the job has rolled back to `step`.
-
-        If the job had finished training, the shutdown is canceled, because the unsaved last steps
-        must be repeated. If the job was asked to stop, it ends after `step`.
-        """
-        if self.ending is not None and self.ending.outcome == "completed":
-            self.ending = None
-        elif self.ending is not None:
-            self.ending.after = min(self.ending.after, step)
 
 
 def _members(plan: Plan | None) -> tuple[frozenset[Member], frozenset[Member]]:

@@ -13,6 +13,7 @@ from msgspec import UNSET
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.situation import Answers
+from everstep.elastic.protocol.journal.checkpoints import CheckpointUnreadableEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     FailureEntry,
@@ -35,6 +36,7 @@ from everstep.elastic.protocol.journal.recovery import (
 )
 from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.elastic.protocol.messages import (
+    CheckpointRefused,
     ComponentFault,
     DeviceNotice,
     Failed,
@@ -339,3 +341,21 @@ def _changed_slots(plan: Plan, before: Plan | None) -> dict[str, str | None]:
     old, new = changed_coordinates(before.rows if before else {}, plan.rows)
     vacant = {str(place): None for place in old if place not in new}
     return vacant | {str(place): str(member) for place, member in new.items()}
+
+
+def unreadable_entry(refused: CheckpointRefused, seconds: float) -> JournalEntry:
+    """Return the journal entry for a checkpoint that the job tries to read for `seconds` more."""
+    return CheckpointUnreadableEntry(
+        step=refused.checkpoint.step,
+        generation=refused.generation,
+        member=str(refused.member),
+        reason=refused.reason,
+        seconds=round(seconds, 3),
+    )
+
+
+def describe_refusal(refused: CheckpointRefused) -> str:
+    """Return why the workers must stop after one of them could not load a checkpoint."""
+    if refused.is_damaged:
+        return f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
+    return "the checkpoint could not be read"

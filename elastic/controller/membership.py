@@ -35,20 +35,24 @@ class Membership:
         self.idle: set[Member] = set()
         self.silent: set[int] = set()
         """The nodes that were dropped for not answering, although their leases lived."""
-        self._devices = frozenset(devices)
+        self.devices = frozenset(devices)
         self._ready: dict[DeviceId, Member] = {}
         self._gone: set[Member] = set()
         self._agents: dict[int, AgentRecord] = {}
         self._draining: dict[int, AgentRecord] = {}
         self._dismissed: set[tuple[int, int]] = set()
         self._asked: dict[int, str] = {}
-        self.expect(preferred, len({device.node for device in self._devices}))
+        self.expect(preferred, len({device.node for device in self.devices}))
 
     def expect(self, preferred: Mapping[Coordinate, DeviceId], nodes: int) -> None:
         """Set the GPU that each rank should run on, and the number of nodes that the job needs."""
         self.preferred, self._nodes = preferred, nodes
         self._needed = frozenset(preferred.values())
         self._missing = set(self._needed).difference(self._ready)
+
+    def reconsider(self) -> None:
+        """Have the running job look for a better plan, because the GPUs' prospects have changed."""
+        self.changes += 1
 
     def add_record(self, record: AgentRecord) -> set[Member]:
         """Record an agent's status. If the agent has restarted, return the workers that died."""
@@ -69,7 +73,7 @@ class Membership:
             self._draining[record.node] = record
         for member in record.ready:
             is_new = member not in self._gone and self._ready.get(member.device) != member
-            if is_new and member.device in self._devices:
+            if is_new and member.device in self.devices:
                 self.idle.discard(self._ready.get(member.device, member))
                 self._ready[member.device] = member
                 self.idle.add(member)
@@ -139,7 +143,7 @@ class Membership:
         """Return the GPUs of the nodes that should leave if the job can run without them."""
         if not any(self._asked.values()):
             return frozenset()
-        return frozenset(device for device in self._devices if self._asked.get(device.node))
+        return frozenset(device for device in self.devices if self._asked.get(device.node))
 
     def degraded(self) -> frozenset[DeviceId]:
         """Return the GPUs that agents report as degraded, which are used only as a last resort."""
@@ -183,7 +187,7 @@ class Membership:
             for agent in self._agents.values()
             if not agent.draining and (agent.starting or not self._gone.isdisjoint(agent.ready))
             for device in agent.devices
-            if device in self._devices and device not in self._ready
+            if device in self.devices and device not in self._ready
         }
 
     def is_ready(self, device: DeviceId) -> bool:

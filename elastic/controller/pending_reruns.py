@@ -6,7 +6,7 @@ This module is pure. `elastic.controller.anomalies` records what the workers fou
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -40,6 +40,14 @@ class PendingReruns:
         """The GPUs suspected of computing a step wrongly. Other GPUs must rerun that step."""
         suspects = self.open.suspects if self.open is not None else ()
         return frozenset(member.device for member in suspects)
+
+    def order(self, rerun: PendingRerun | None) -> None:
+        """Have the next plan rerun this step, or none."""
+        self.open = rerun
+
+    def leave_out(self, batches: Iterable[Range]) -> None:
+        """Have training skip these global batches too."""
+        self.left_out = merged((*self.left_out, *batches))
 
     def roll_back(
         self, checkpoint: CheckpointId, anomaly: Anomaly, cause: str, steps: tuple[int, int]

@@ -138,6 +138,11 @@ class Quiescence:
         self.timeout_seconds = timeout_seconds
         self._deadline = now + timeout_seconds
 
+    def record_fences(self, now: float, timeout_seconds: float) -> None:
+        """Give the agents `timeout_seconds` to kill the workers that did not stop."""
+        self.has_fenced = True
+        self.extend(now, timeout_seconds)
+
     def excuse_majority(self, now: float, timeout_seconds: float) -> list[AgentsSilentEntry]:
         """Give the agents more time for as long as most of them are silent, up to a limit."""
         silent, entries = len(self._silent_nodes), []

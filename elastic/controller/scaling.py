@@ -52,10 +52,6 @@ from everstep.elastic.protocol.plan import Action, Plan
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted
 
-ATTEMPTS = 2
-"""The number of plans at a new job size that may fail before their first step. A single failure may
-be bad luck."""
-
 
 def scale_entry(state: ScaleState) -> JournalEntry:
     """Return the journal entry for the latest change to the job's scaling `state`."""
@@ -97,8 +93,8 @@ class Scaling:
         self._members, self._quarantine = members, quarantine
         self._state = ScaleState(replicas=_range(shape).first)
         self._packed_for: tuple[str, int] | None = None
-        self._failed: set[int] = set()
-        """The generations at the present size that failed before they committed a step."""
+        self.changes = 0
+        """A counter that increases whenever a change of size begins or is complete."""
         self.vacated: frozenset[DeviceId] = frozenset()
         first = devices[: _needed_devices(shape)]
         self.nodes_at_start = len({device.node for device in first})
@@ -122,17 +118,11 @@ class Scaling:
             ScaleState(request.id, request.replicas, request.reason, self._state.replicas)
         )
 
-    def record_failure(self, shape: JobShape) -> int | None:
-        """Count a failure before the latest plan's first step.
-
-        After `ATTEMPTS` such failures at a new size, returns the size to go back to.
-        """
+    def size_before(self, shape: JobShape) -> int | None:
+        """Return the size to go back to, if the latest plan has one that is not yet proven."""
         state, size = self._state, shape.replicas
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
-        if not is_chosen or self.is_resized(shape):
-            return None
-        self._failed.add(max(self._plans))
-        return state.replicas if len(self._failed) >= ATTEMPTS else None
+        return state.replicas if is_chosen and not self.is_resized(shape) else None
 
     def revert(self, reason: str, generation: int) -> list[Effect]:
         """Record that the job returns to its previous size in `generation`."""
@@ -142,7 +132,7 @@ class Scaling:
 
     def record_resize(self, shape: JobShape, now: float) -> None:
         """Choose the nodes for the new size that the job's next plan will have."""
-        self._failed.clear()
+        self.changes += 1
         self._pack(shape, now)
 
     def pack_if_due(self, shape: JobShape, now: float) -> None:
@@ -162,7 +152,8 @@ class Scaling:
     def settle(self, size: int, generation: int, nodes_in_use: Set[int]) -> list[Effect]:
         """Report that scaling is complete, and which nodes it has freed."""
         free = tuple(sorted({device.node for device in self.vacated} - nodes_in_use))
-        self.vacated, self._packed_for, self._failed = frozenset(), None, set()
+        self.vacated, self._packed_for = frozenset(), None
+        self.changes += 1
         reached = replace(self._state, refused="", replicas=size, generation=generation, free=free)
         return self._store(reached)
 
@@ -230,7 +221,7 @@ class Scaling:
         )
         self.vacated = frozenset(d for agent in others for d in agent.devices if gives_back)
         self._packed_for = self._state.request, size
-        members.changes += 1
+        members.reconsider()
 
     def _choose_nodes(self, shape: JobShape, now: float) -> set[int]:
         """Choose the nodes that the job keeps after scaling, and prefer their GPUs for ranks."""

@@ -99,6 +99,18 @@ class SlowDevices:
             entries.append(DeviceSpeedsEntry(step=report.step, slowest=slowest))
         return entries
 
+    def suspect_stragglers(self) -> None:
+        """Have the batch split again, because an earlier leader may have known of slow GPUs."""
+        self.sets_batch_split = True
+
+    def settle(self) -> None:
+        """Record that the plan suits the slow GPUs. If there are none, stop splitting for them."""
+        self.sets_batch_split = bool(self.slowness or self.left_out)
+
+    def record_throttling(self, node: int, reasons: tuple[tuple[DeviceId, str], ...]) -> None:
+        """Record why a node's GPUs are throttled."""
+        self.throttle_reasons[node] = reasons
+
     def overdue(self, now: float) -> frozenset[DeviceId]:
         """Return the GPUs that have been slow for so long that the job may stop using them."""
         if self._seconds is None:

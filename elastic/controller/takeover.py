@@ -2,8 +2,8 @@
 
 Every decision of a leader is in the store before anyone acts on it, and the agents keep their state
 there too. So a new leader needs only one consistent read of the job's keys (`read_snapshot`), no
-matter when the previous leader was lost. The keys lack only the measured speeds and the number of
-failed recoveries in a row.
+matter when the previous leader was lost. The keys lack only the measured speeds and, on
+everstep's loop, the number of failed recoveries in a row.
 
 The previous leader may have been lost between a write to the store and its journal entry. So
 `take_over` repeats the journal entries for everything in the store, and `Journaled` identifies
@@ -25,6 +25,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
+from everstep.elastic.controller.checkpointing import refuse_checkpoint
 from everstep.elastic.controller.events import Effect, ForgetPlan
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import (
@@ -32,9 +33,9 @@ from everstep.elastic.controller.journal_entries import (
     plan_entries,
 )
 from everstep.elastic.controller.phases import Transition
-from everstep.elastic.controller.refused_checkpoints import refuse_checkpoint
 from everstep.elastic.planning.situation import Answers
 from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, CheckpointRefusedEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
@@ -71,6 +72,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of, newest_return, rebuilt
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.health.events import FailureEvent
 from everstep.health.liveness import Stalled
 
 Message = TypeVar("Message")
@@ -116,6 +118,7 @@ class JobSnapshot:
     scale_requested: ScaleRequested | None = None
     update_requests: tuple[UpdateRequested, ...] = ()
     rollback_requests: tuple[RollbackRequested, ...] = ()
+    record: FailureRecord = field(default_factory=FailureRecord)
 
     @property
     def generation(self) -> int:
@@ -177,6 +180,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         drain_requests=tuple(sorted(every(DrainRequested), key=lambda request: request.node)),
         save_requests={request.tier: request for request in every(SaveRequested)},
         finalizes={finalize.tier: finalize for finalize in every(Finalize)},
+        record=next(iter(every(FailureRecord)), FailureRecord()),
         scale=next(iter(every(ScaleState)), None),
         scale_requested=next(iter(every(ScaleRequested)), None),
         rollback_requests=tuple(sorted(every(RollbackRequested), key=lambda request: request.id)),
@@ -249,10 +253,8 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     result = job.recall_updates(event.journaled)
     for update in recorded.update_requests:
         result += job.updates.record_request(update)
-    excused = job.attempts.recall(
-        recorded.failures, event.journaled, job.placed, job.commits.newest
-    )
-    job.quarantine.excuse(excused)
+    job.errors.recall(recorded.failures, event.journaled)
+    job.quarantine.excuse(_excused(job, recorded.failures, event.journaled))
     for fault in recorded.component_faults:
         job.failures.record_component_fault(fault)
     for node, life in recorded.dismissed:
@@ -316,6 +318,21 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
     return result
 
 
+def _excused(job: Job, failures: Iterable[Failed], journaled: Journaled) -> list[FailureEvent]:
+    """Return the failures that earlier leaders did not count toward a quarantine."""
+    if not job.plans:
+        return []
+    when = {
+        (it.id, it.detected_at): (it.generation, it.at_step) for it in journaled.of(FailureEntry)
+    }
+    present = max(job.plans), job.step_in_flight()
+    return [
+        failed.failure
+        for failed in failures
+        if job.errors.is_excused(failed, *when.get((failed.failure.id, failed.failure.at), present))
+    ]
+
+
 def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> list[Effect]:
     """Restore the job's history from the store and the journal, after a change of leader.
 
@@ -327,7 +344,7 @@ def _learn_history(job: Job, recorded: JobSnapshot, journaled: Journaled) -> lis
             job.tiers.discard_steps(plan.generation, plan.resume_step)
     if recorded.generation and journaled.of(StragglerEntry):
         # The batch is split evenly again, and the remaining stragglers are detected again.
-        job.slow.sets_batch_split = True
+        job.slow.suspect_stragglers()
     for taken_back in journaled.of(TakenBackEntry):
         job.tiers.discard_steps(taken_back.generation, taken_back.step)
     for saved in journaled.of(CheckpointEntry):
@@ -397,7 +414,7 @@ def _continue_adoption(job: Job, recorded: JobSnapshot, now: float) -> list[Effe
             if job.phases.is_interrupted:
                 return result
         if status.broken:
-            job.suspect(status.member, now)
+            job.record_lost_connection(status.member, now)
     return result + job.complete_if_done(now)
 
 

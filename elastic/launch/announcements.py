@@ -33,6 +33,7 @@ WARNINGS: dict[type[JournalEntry], str] = {
     failures.FailureEntry: "Failure",
     failures.HangEntry: "Hang",
     failures.QuarantinedEntry: "Quarantined",
+    failures.RetryEntry: "KeepsFailing",
     failures.PodTroubleEntry: "PodNotRunning",
     ScriptErrorEntry: "ScriptError",
     job.LateStartEntry: "MissingGPUs",

@@ -16,10 +16,11 @@ from everstep.elastic.controller.slow_user_code import describe_wait
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
 from everstep.elastic.planning.protection import Obstacles
+from everstep.elastic.protocol.attempts import FailureRecord, Response
+from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
 from everstep.elastic.protocol.messages import NodeProgress, RecoveryPhase, StepDone, UserCodeSlow
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.recovery_checks import RecoveryKind, why_ruled_out
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import (
     SHOWN_FAILURES,
@@ -63,13 +64,12 @@ async def stored_status(
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
-    why_no_guests = _why_no_guests(snapshot, snapshots.why_no_guests if snapshots else "")
+    record = snapshot.record
+    why_no_guests = _why_no_guests(record, snapshots.why_no_guests if snapshots else "")
     verdicts = snapshots.verdicts if snapshots else ()
     if obstacles is not None:
-        mismatches = {kind: why_ruled_out(kind, verdicts) for kind in RecoveryKind}
-        obstacles = replace(obstacles, reduced_tp=why_no_guests or obstacles.reduced_tp).after(
-            mismatches
-        )
+        reduced_tp = why_no_guests or obstacles.reduced_tp
+        obstacles = replace(obstacles, reduced_tp=reduced_tp).after(record.bans)
     return JobStatus(
         job=job,
         condition=condition,
@@ -109,6 +109,8 @@ async def stored_status(
         why_no_guests=why_no_guests,
         protection=obstacles.protection if obstacles else None,
         recovery_checks={verdict.kind.value: verdict.outcome for verdict in verdicts},
+        bans=record.bans,
+        repeated_failure=_repeated_failure(snapshot),
         sees_steps=not (obstacles and obstacles.hooks),
         replicas=plan.full_replicas or None if plan is not None else None,
         wanted_replicas=asked.wanted if asked else None,
@@ -131,13 +133,21 @@ def _lost_gpus(job: JobSnapshot) -> tuple[LostGpu, ...]:
     return tuple(lost.values())
 
 
-def _why_no_guests(job: JobSnapshot, planned: str) -> str | None:
-    """Return why reduced TP is disabled for the job, or None if it is not.
+def _why_no_guests(record: FailureRecord, planned: str) -> str | None:
+    """Return why reduced TP is disabled, given the reason in the latest plan, or None."""
+    if any(ban.reason == planned for ban in record.expired):
+        planned = ""
+    banned = (ban.reason for ban in record.bans if ban.subject is Subject.REDUCED_TP)
+    return next(banned, planned or None)
 
-    The reason comes from the latest plan, or from a worker's status if no plan has it yet.
-    """
-    refusals = (status.guests_refused for status in job.statuses.values())
-    return planned or next((refusal.reason for refusal in refusals if refusal), None)
+
+def _repeated_failure(job: JobSnapshot) -> str | None:
+    """Return the error that the job is waiting out, unless it has trained since."""
+    decision = job.record.decision
+    if decision is None or decision.response is not Response.PAUSE or job.stop is not None:
+        return None
+    has_trained = any(it.committed_in > job.record.generation for it in job.statuses.values())
+    return None if has_trained else decision.reason
 
 
 def _condition(

@@ -35,6 +35,7 @@ from everstep.elastic.metrics.series import (
     one_of,
 )
 from everstep.elastic.planning.protection import Level
+from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointGivenUpEntry,
@@ -140,6 +141,7 @@ class JobMetrics:
                 *self._snapshots(now),
                 *self._guests(),
                 *self._in_place(),
+                *self._policy(),
                 *self._names(),
             ]
 
@@ -468,15 +470,35 @@ class JobMetrics:
         yield counter("in_place_fallbacks", text, counted["in_place_failed"])
         yield gauge("warm_spares", "Number of idle GPUs that are warm.", len(stats.warm_spares))
 
+    def _policy(self) -> Iterator[Metric]:
+        stats = self._stats
+        if stats.obstacles is None:
+            return
+        text = "Number of bans that are in force on Megatron's loop. `everstep status` lists them."
+        bans = Counter(ban.subject for ban in stats.bans)
+        yield gauges("bans", text, "subject", {subject.value: bans[subject] for subject in Subject})
+        text = (
+            "Number of GPUs in each group that is suspected of wrong results or of repeated "
+            "errors, and that still trains because the job needs it."
+        )
+        used = {
+            ban.what: len(ban.devices) for ban in stats.bans if ban.is_in_use and ban.generation
+        }
+        yield gauges("suspect_gpus_in_use", text, "gpus", used)
+        text = "Whether the job has committed no step since a failure that repeated (1) or not (0)."
+        yield gauge("retrying", text, int(stats.retry is not None))
+
     def _devices(self) -> Iterator[Metric]:
         stats, plan = self._stats, self._stats.plan
         ready = sum(map(len, stats.ready.values()))
+        failing = (it for it in stats.bans if it.generation and not it.is_in_use)
+        quarantined = set(stats.quarantined).union(*(ban.devices for ban in failing))
         # In a job without spares, a worker lacks a slot only until the next plan.
         slots = {
             "active": stats.active,
             "vacant": len(stats.members) - stats.active,
             "spare": max(0, ready - stats.active) if stats.has_spares else 0,
-            "quarantined": len(stats.quarantined),
+            "quarantined": len(quarantined),
         }
         text = (
             "Number of ranks with a worker (state active) and without one (vacant), and number of "

@@ -1,20 +1,20 @@
 """The level of protection of a job on Megatron's loop, and why it is not higher. Pure.
 
-Nothing stores a level. It follows from the obstacles that the read of the script or the running job
-has found. Each is a clause that fits after "because", and may have its own remedy after "; ".
+Nothing stores a level. It follows from the obstacles that the read of the script has found, and
+from the running job's bans. Each is a clause that fits after "because", and may have its own
+remedy after "; ".
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
+from everstep.elastic.protocol.bans import Ban, Subject
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
-from everstep.elastic.protocol.recovery_checks import RecoveryKind
 
 
 class Level(StrEnum):
@@ -31,11 +31,6 @@ _DESCRIPTIONS: Final = {
     Level.SNAPSHOTS: "snapshots (a failure costs no steps, but a lost GPU needs a spare)",
     Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs no steps, and its replica is dropped)",
     Level.REDUCED_TP: "reduced TP (a lost GPU costs no steps, and its replica can continue)",
-}
-_RULED_OUT: Final = {
-    RecoveryKind.SAME_LAYOUT: "snapshots",
-    RecoveryKind.FEWER_REPLICAS: "fewer_replicas",
-    RecoveryKind.REDUCED_TP: "reduced_tp",
 }
 
 
@@ -71,15 +66,15 @@ class Obstacles(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return those at a job's start, or None on everstep's loop and in an older journal."""
         return None if start.obstacles is msgspec.UNSET else msgspec.convert(start.obstacles, cls)
 
-    def after(self, mismatches: Mapping[RecoveryKind, str]) -> Obstacles:
-        """Add the kinds of recovery that have failed their check, given the reason for each."""
-        found = {
-            name: f"the recovery {kind.phrase} failed its check: {mismatches[kind]}; fix the "
-            "script, or overrule the check with --set megatron.protection=trusted"
-            for kind, name in _RULED_OUT.items()
-            if mismatches.get(kind)
-        }
-        return replace(self, **found)
+    def after(self, bans: Iterable[Ban]) -> Obstacles:
+        """Add the bans that lower the level."""
+        found = {ban.subject: ban.explanation for ban in bans}
+        return Obstacles(
+            self.hooks,
+            found.get(Subject.SNAPSHOTS, self.snapshots),
+            found.get(Subject.FEWER_REPLICAS, self.fewer_replicas),
+            found.get(Subject.REDUCED_TP, self.reduced_tp),
+        )
 
     @property
     def protection(self) -> Protection:

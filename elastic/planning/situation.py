@@ -82,13 +82,15 @@ class Situation:
     consolidates: bool = False
     """Whether the workers were stopped in order to consolidate failed GPUs into fewer replicas."""
     guests_refused: str = ""
-    """The reason why a job on Megatron's loop can never run reduced-TP guest replicas again, if
-    any."""
+    """The reason why a job on Megatron's loop has banned reduced-TP guest replicas, if it has."""
     guests_paused: str = ""
     """The reason why a job on Megatron's loop must not run reduced-TP guest replicas at the moment,
     if any."""
-    fewer_refused: str = ""
-    """The reason why a job on Megatron's loop must keep all its replicas, if any."""
+    fewest_replicas: int = 0
+    """The size below which a job on Megatron's loop has banned all layouts, and `why_not_fewer`."""
+    why_not_fewer: str = ""
+    keeps_microbatch_group: bool = False
+    """Whether it has banned other microbatch groups than the script's."""
     is_resized: bool = False
     """Whether the job's size differs from that of the previous plan. If no rank is vacant, the
     plan's explanation then omits the added or removed ranks, which would read like failures."""

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 import msgspec
 
 from everstep.elastic.protocol import compression
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -72,6 +73,7 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     RollbackRequested: "requests/rollback/{0.id}",
     ScaleRequested: "requests/scale",
     ScaleState: "scale",
+    FailureRecord: "policy",
     FaultFiredNotice: "commands/struck/{0.fault}",
     NewFault: "commands/inject/{0.fault}",
     HealRequested: "commands/heal/{0.fault}",

@@ -125,11 +125,9 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     start_seconds: float = 0.0
     """The measured time that new processes last took from their plan to its first step."""
     failed_in_place: int = 0
-    """The number of recoveries in place that have failed in a row."""
     is_delayed: bool = False
-    """Whether this recovery is one of them, because it had to wait for a rank that was stuck."""
     restarts_until: float = 0.0
-    """The time on the job's clock until which these failures rule out another attempt."""
+    """These three are unused, and keep the positions of the later fields for older versions."""
     rendezvous: dict[int, str] = msgspec.field(default_factory=dict)
     """The host:port of the rendezvous store of each node that has ranks, if these may stay. They
     compare there what they have launched in each communicator."""

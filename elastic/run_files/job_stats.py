@@ -15,6 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from everstep.elastic.planning.protection import Obstacles, Protection
+from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointGivenUpEntry,
@@ -24,12 +25,14 @@ from everstep.elastic.protocol.journal.checkpoints import (
 )
 from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.failures import (
+    BansEntry,
     DeviceSpeedsEntry,
     FailureEntry,
     HangEntry,
     PodTroubleEntry,
     QuarantinedEntry,
     QuarantineOverEntry,
+    RetryEntry,
     StragglerEntry,
 )
 from everstep.elastic.protocol.journal.job import (
@@ -37,6 +40,7 @@ from everstep.elastic.protocol.journal.job import (
     NvlinkDomainEntry,
     RestartEntry,
     StartEntry,
+    StillRunningEntry,
     TookOverEntry,
     WallClockSetEntry,
     WorkersReadyEntry,
@@ -193,6 +197,10 @@ class JobStats:
     """What limited the level of protection at the job's last start."""
     checks: dict[RecoveryKind, RecoveryCheckedEntry] = field(default_factory=dict)
     """The latest check of each kind of recovery since then."""
+    bans: Sequence[Ban] = ()
+    """What the job does without, as the controller's failure policy has it."""
+    retry: RetryEntry | None = None
+    """The latest response to a repeated failure, until the job commits a step."""
     kept: RanksKeptEntry | None = None
     """What the latest recovery on Megatron's loop has kept."""
     warm_ups: dict[str, SpareWarmedEntry] = field(default_factory=dict)
@@ -242,8 +250,9 @@ class JobStats:
             reduced_tp=self.why_no_guests
             or ("" if "megatron.guests" in self.updated else first.reduced_tp),
         )
-        failed = (check for check in self.checks.values() if check.outcome == Outcome.MISMATCH)
-        return now.after({RecoveryKind(check.kind): check.reason for check in failed}).protection
+        # Journals from before the `bans` event have only the checks.
+        failed = {k: it.reason for k, it in self.checks.items() if it.outcome == Outcome.MISMATCH}
+        return now.after([*bans_for_mismatches(failed), *self.bans]).protection
 
     def add(self, entry: JournalEntry | StepLine) -> None:
         """Update the statistics with a journal entry or a step line. Raises NewerJournal."""
@@ -338,6 +347,17 @@ class JobStats:
                 self.ready.pop(entry.node, None)
             case GuestsRefusedEntry():
                 self.why_no_guests = entry.reason
+            case BansEntry():
+                lifted = {ban.reason for ban in self.bans} - {ban.reason for ban in entry.bans}
+                if self.why_no_guests in lifted:
+                    self.why_no_guests = None
+                self.bans = entry.bans
+            case RetryEntry():
+                self.retry, self.reason = entry, str(entry)
+            case ResumedEntry() if self.retry and entry.generation > self.retry.generation:
+                self.retry = None
+            case StillRunningEntry():
+                self.retry = None
             case RecoveryCheckedEntry():
                 self.checks[RecoveryKind(entry.kind)] = entry
             case WaitingForDevicesEntry():
@@ -399,7 +419,7 @@ class JobStats:
             reason = "The job was restarted."
         self.loop, self.update_problem = entry.loop or "everstep", None
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
-        self.obstacles, self.checks = Obstacles.at(entry), {}
+        self.obstacles, self.checks, self.bans, self.retry = Obstacles.at(entry), {}, (), None
         self.workers = entry.workers or self.workers
         self.started_at = entry.at
         for known in (

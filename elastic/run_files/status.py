@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.planning.protection import Protection
+from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import WorkersReadyEntry
 from everstep.elastic.protocol.journal.recovery import (
@@ -141,6 +142,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     lost_gpus: tuple[LostGpu, ...] = ()
     update_problem: str | None = None
     """Why the latest update was refused or reverted, if it was."""
+    bans: tuple[Ban, ...] = ()
+    """What a job on Megatron's loop does without, as in the journal."""
+    repeated_failure: str | None = None
+    """The error that such a job keeps having, until it commits a step."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -220,6 +225,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         save_error=failed.reason if failed else None,
         protection=stats.protection,
         recovery_checks={kind.value: check.outcome for kind, check in stats.checks.items()},
+        bans=tuple(stats.bans),
+        repeated_failure=stats.retry.reason if stats.retry and condition not in ENDED else None,
         sees_steps=stats.sees_steps,
         last_recovery=stats.kept,
         warm_spares=tuple(stats.warm_spares),

@@ -60,6 +60,8 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     ScriptEnded,
     ScriptRaised,
+    SnapshotWritten,
+    WriteSnapshot,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import StepResult
@@ -247,6 +249,23 @@ class MegatronStage:
             )
             self.handle(NodeReport(generation, node, workers, held))
 
+    def answer_and_retry(self) -> None:
+        """All agents answer. After a repeated error, they write the snapshot and wait."""
+        writes, retries = len(self.sent(WriteSnapshot)), len(self.entries("retry"))
+        self.answer()
+        if len(self.sent(WriteSnapshot)) > writes and not self.plan.snapshots.saves_first:
+            self.write_snapshot()
+        for retry in self.entries("retry")[retries:]:
+            self.wait(retry["seconds"])
+
+    def write_snapshot(self, problem: str = "") -> None:
+        order = self.sent(WriteSnapshot)[-1]
+        successors, self.successors = self.successors, False
+        for node in sorted(set(order.writers)):
+            self.report(node, SnapshotWritten(node, order.snapshot, problem))
+        self.handle(Tick())
+        self.successors = successors
+
     def _world_size(self, snapshot: SnapshotId) -> int:
         return len(self.controller.plans[snapshot.generation].whole_placement)
 
@@ -323,4 +342,4 @@ class MegatronStage:
             text = f"{error} on rank {rank}"
             raised = ScriptRaised(generation, members[rank], step, text, f"Traceback\n{text}")
             self.report(members[rank].device.node, raised)
-        self.answer()
+        self.answer_and_retry()

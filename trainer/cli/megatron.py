@@ -145,7 +145,7 @@ def megatron(
         nodes=nnodes or 1,
         loop=Loop.EVERSTEP if loop is Loop.AUTO and context.info_name == "script" else loop,
         form=torchrun.form,
-        overrides=overrides or [],
+        overrides=[*torchrun.overrides, *(overrides or [])],
         faults=faults,
         run_dir=run_dir,
         is_dry_run=dry_run or "--dry-run" in (arguments or []),

@@ -29,10 +29,14 @@ RENDEZVOUS = (
     *("rdzv_backend", "rdzv_endpoint", "rdzv_id", "rdzv_conf"),
 )
 FORM = ("module", "no_python", "numa_binding")
-USED = ("nnodes", "nproc_per_node", "standalone", "local_addr", "run_path", *FORM, *RENDEZVOUS)
+USED = (
+    *("nnodes", "nproc_per_node", "standalone", "local_addr", "run_path", "max_restarts"),
+    *FORM,
+    *RENDEZVOUS,
+)
 WITHOUT_EFFECT = {
     "everstep starts, monitors and replaces its workers itself": (
-        *("max_restarts", "monitor_interval", "start_method", "role"),
+        *("monitor_interval", "start_method", "role"),
         *("signals_to_handle", "shutdown_timeout"),
     ),
     "the output of each worker is in RUN_DIR/logs": (
@@ -151,6 +155,13 @@ class TorchrunOptions:
         for why, names in WITHOUT_EFFECT.items():
             if ignored := [_option(name) for name in names if name in self.given]:
                 yield f"Ignoring {', '.join(ignored)}, because {why}."
+
+    @property
+    def overrides(self) -> list[str]:
+        """The settings that the options stand for, as --set takes them."""
+        if "max_restarts" not in self.given:
+            return []
+        return [f"health.max_restarts={max(0, int(self.given['max_restarts']))}"]
 
     @property
     def form(self) -> Form:

@@ -165,6 +165,7 @@ _OTHERS: Final = {
         ("script.calls_pretrain", "model.provider", "data.kind", "checkpoint.retry_after_failure"),
         Scope(Kind.EVERSTEP, "Megatron's loop ignores it.", is_ignored=True),
     ),
+    "health.max_restarts": Scope(Kind.MEGATRON, "everstep's loop ignores it.", is_ignored=True),
     "cluster.share_gpus": Scope(Kind.EVERSTEP, "Each of Megatron's ranks needs its own GPU."),
     "cluster.snapshot_network": Scope(Kind.MEGATRON, "everstep's loop takes no snapshots."),
     "cluster.placement": Scope(Kind.EVERSTEP, "Megatron has its own order of ranks."),

@@ -15,6 +15,7 @@ import yaml
 from msgspec.structs import replace
 
 from everstep.elastic.planning.protection import Obstacles
+from everstep.elastic.protocol.bans import bans_for_mismatches
 from everstep.elastic.protocol.journal.checkpoints import NoSnapshotsEntry
 from everstep.elastic.protocol.journal.recovery import (
     GuestsRefusedEntry,
@@ -94,9 +95,8 @@ def _after(run: Run, obstacles: Obstacles) -> Obstacles:
             case GuestsRefusedEntry():
                 obstacles = replace(obstacles, reduced_tp=entry.reason)
     latest = {RecoveryKind(it.kind): it for it in run.entries(RecoveryCheckedEntry)}
-    return obstacles.after(
-        {kind: it.reason for kind, it in latest.items() if it.outcome == Outcome.MISMATCH}
-    )
+    failed = {kind: it.reason for kind, it in latest.items() if it.outcome == Outcome.MISMATCH}
+    return obstacles.after(bans_for_mismatches(failed))
 
 
 def _costs(under_torchrun: Run, stock: Row, calm: Row, kill: Row) -> dict[str, float]:

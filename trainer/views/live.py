@@ -27,6 +27,7 @@ from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
+from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointAlarmEntry,
     CheckpointEntry,
@@ -42,6 +43,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
+    BansEntry,
     ConnectionLostEntry,
     FailureEntry,
     FaultHealedEntry,
@@ -53,6 +55,7 @@ from everstep.elastic.protocol.journal.failures import (
     PodTroubleEntry,
     QuarantinedEntry,
     QuarantineOverEntry,
+    RetryEntry,
     StalledEntry,
     StragglerEntry,
 )
@@ -548,6 +551,13 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             return f"The job is waiting up to {entry.seconds:.0f} s for new workers on {devices}"
         case RanksKeptEntry() if entry.kept_ranks:
             return f"The recovery kept {what_was_kept(entry)}"
+        case RetryEntry():
+            return f"WARNING: {entry}"
+        case BansEntry():
+            used = (
+                ban for ban in entry.bans if ban.is_in_use and ban.source is Source.WRONG_RESULTS
+            )
+            return ". ".join(f"WARNING: The job needs {it.what} despite {it.reason}" for it in used)
         case InPlaceFailedEntry():
             return f"WARNING: The{str(entry).removeprefix('the')}"
         case SpareWarmedEntry() if entry.why_not:

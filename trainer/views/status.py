@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
@@ -227,6 +228,7 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
     for gpu in status.quarantined:
         left = duration(max(0.0, gpu.release_at - now))
         yield "quarantined", f"{gpu.device} for another {left}: {gpu.reason}"
+    yield from _policy_rows(status, now)
     if status.goodput is not None:
         hour = status.goodput_last_hour
         last = f", {hour:.1%} in the last hour" if hour is not None else ""
@@ -256,6 +258,26 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "failure", line + (f" (host {failure['host']})" if "host" in failure else "")
     for failure in status.failures[-1:]:
         yield from (("", f"> {line}") for line in failure.get("log", ()))
+
+
+def _policy_rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
+    if status.condition in ENDED:
+        return
+    if status.repeated_failure and status.repeated_failure not in status.reason:
+        yield "keeps failing", status.repeated_failure
+    for ban in status.bans:
+        if ban.source is Source.QUARANTINE and status.quarantined:
+            continue
+        how_long = ""
+        if ban.until is not None:
+            how_long = f" for another {duration(max(0.0, ban.until - now))}"
+        elif ban.recoveries == 1:
+            how_long = " for one more recovery"
+        elif ban.recoveries:
+            how_long = f" for {ban.recoveries} more recoveries"
+        if ban.is_in_use:
+            how_long += ", but in use because the job has no others"
+        yield "banned", f"{ban.what}{how_long}: {ban.explanation}"
 
 
 def _lost_gpus(status: JobStatus, now: float) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 Normally the script ends the job. To end sooner, the job has its ranks save and exit. If the ranks
 are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
-If the new ranks raise an exception, fail `SAVE_ATTEMPTS` times or have too few GPUs, the agents
+If the failure policy gives up on these ranks, or there are too few GPUs for them, the agents
 write the snapshot to disk. If the end has a deadline, the agents write the snapshot first, because
 new ranks may take too long to start. After SIGTERM, it does not even wait for the running ranks.
 
@@ -15,7 +15,6 @@ A new leader learns from the stored `SaveRequested` that the job is ending.
 from __future__ import annotations
 
 import math
-from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -23,16 +22,14 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.script_errors import ScriptErrors
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import State
+from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
-SAVE_ATTEMPTS = 3
-"""The number of restarts that may fail to save a final checkpoint before the agents write the
-in-memory snapshot to disk instead."""
 WRITING_FRACTION = 0.25
 """The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
 snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
@@ -43,10 +40,10 @@ class MegatronEnding:
     """The shutdown of a job on Megatron's loop that is stopped, halted or done with its script."""
 
     def __init__(
-        self, job: Job, states: MegatronStates, errors: ScriptErrors, checkpoints: CheckpointConfig
+        self, job: Job, states: MegatronStates, policy: FailurePolicy, checkpoints: CheckpointConfig
     ) -> None:
         self._job, self._saves, self._states = job, job.saves, states
-        self._errors, self._checkpoints = errors, checkpoints
+        self._policy, self._checkpoints = policy, checkpoints
         self._ended: tuple[ScriptEnded, float] | None = None
         """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
@@ -78,22 +75,21 @@ class MegatronEnding:
 
     def begin(self, outcome: str, reason: str, deadline: float = math.inf) -> None:
         """Begin shutting the job down. The deadline of an earlier stop request still applies."""
-        job = self._job
-        if job.ending is None or job.ending.outcome not in FINAL_OUTCOMES:
-            before = job.ending
-            ending = job.begin_ending(outcome, reason, self._states.committed, deadline)
-            if before is not None:
-                ending.deadline, ending.is_urgent = before.deadline, before.is_urgent
+        job, before, after = self._job, self._job.ending, self._states.committed
+        if before is None:
+            job.begin_ending(outcome, reason, after, deadline)
+        elif before.outcome not in FINAL_OUTCOMES:
+            job.begin_ending(outcome, reason, after, before.deadline, is_urgent=before.is_urgent)
 
     def take_over(self, request: SaveRequested | None) -> None:
         """Continue ending the job, if the previous leader had begun to."""
         job = self._job
         if request is None or not request.last:
             return
-        ending = job.begin_ending(request.outcome, request.reason, request.after, math.inf)
-        ending.asked_in, ending.asked_at = request.generation, request.at
-        if request.outcome not in FINAL_OUTCOMES:
-            ending.deadline = request.at + self._checkpoints.grace_seconds
+        is_final = request.outcome in FINAL_OUTCOMES
+        deadline = math.inf if is_final else request.at + self._checkpoints.grace_seconds
+        ending = job.begin_ending(request.outcome, request.reason, request.after, deadline)
+        ending.record_request(request.generation, request.at)
 
     def store(self, now: float, generation: int = 0) -> list[Effect]:
         """Ask the ranks to save a checkpoint and exit. `generation` identifies their launch.
@@ -104,7 +100,7 @@ class MegatronEnding:
         ending = self._job.ending
         if ending is None or (ending.asked_at < math.inf and generation in (0, ending.asked_in)):
             return []
-        ending.asked_in, ending.asked_at = generation, min(ending.asked_at, now)
+        ending.record_request(generation, min(ending.asked_at, now))
         request = SaveRequested(
             generation, self._states.committed, ending.reason, True, ending.asked_at
         )
@@ -128,7 +124,8 @@ class MegatronEnding:
         is_exposed = self._states.takes_snapshots and (
             self._states.writes.is_under_way or not self._states.is_saved(None)
         )
-        if now >= ending.deadline + is_exposed * self._checkpoints.timeout_seconds:
+        extra_seconds = self._checkpoints.timeout_seconds if is_exposed else 0.0
+        if now >= ending.deadline + extra_seconds:
             return self.finish(None, "saving took too long")
         is_urgent = ending.is_urgent and not plan.snapshots.saves_first
         hurries = self._cannot_save or (is_exposed and (is_urgent or self._is_short_of_time(now)))
@@ -164,7 +161,7 @@ class MegatronEnding:
         assert self._job.ending is not None
         has_deadline = self._job.ending.deadline < math.inf
         # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
-        converts = has_deadline and bool(state.holders) and not self._saves.holds(state.step - 1)
+        converts = bool(state.holders) and not self._saves.holds(state.step - 1)
         if not (self._states.is_unsaved(state) or (converts and self._saves.is_on)):
             return self.finish(state)
         if why_not := self._why_not_save(now):
@@ -186,12 +183,9 @@ class MegatronEnding:
         """
         if self._is_short_of_time(now):
             return "saving took too long"
-        newest_first = (self._job.plans[number] for number in sorted(self._job.plans, reverse=True))
-        tried = list(takewhile(lambda p: p.snapshots and p.snapshots.saves_first, newest_first))
-        if tried and (errors := self._errors.raised_in(tried[0].generation)):
-            return f"the script raised {errors[0].text}"
-        if len(tried) >= SAVE_ATTEMPTS:
-            return f"{len(tried)} attempts failed"
+        decision = self._policy.decision
+        if decision is not None and decision.response is Response.WRITE_SNAPSHOT:
+            return decision.reason
         return self._cannot_save
 
     def by_writing(self, state: State, why: str, now: float) -> list[Effect]:

@@ -12,6 +12,7 @@ restarting the ranks with less work for the guests, and is undone if steps do no
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
@@ -57,8 +58,8 @@ class GuestCalibration:
     The results are stored in each plan, so that they survive a change of leader.
     """
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+    def __init__(self, job: Job, on_slowdown: Callable[[float], None]) -> None:
+        self._job, self._set_slowdown = job, on_slowdown
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
         """The recent step times, scaled to the full global batch so that plans can be compared."""
         self._newest_step = -1
@@ -219,9 +220,6 @@ class GuestCalibration:
 
     def _batch_fraction(self, plan: Plan) -> float:
         return sum(plan.batch_split) / self._job.shape.global_batch_size
-
-    def _set_slowdown(self, slowdown: float) -> None:
-        self._job.shape = self._job.shape.with_megatron(guest_slowdown=slowdown)
 
     @property
     def _slowdown(self) -> float:

@@ -15,7 +15,8 @@ from __future__ import annotations
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.journal_entries import hang_entry
-from everstep.elastic.controller.same_error import ErrorKind
+from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.messages import Fence
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hangs import Cause, Hang, StackSnapshot
@@ -24,8 +25,8 @@ from everstep.health.hangs import Cause, Hang, StackSnapshot
 class HungRanks:
     """The culprits of the deadlocks in `job`."""
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+    def __init__(self, job: Job, evidence: Evidence) -> None:
+        self._job, self._evidence = job, evidence
         self._suspects: dict[DeviceId, StackSnapshot] = {}
         """The ranks of a deadlock in which all seemed to wait, until they have stopped."""
 
@@ -55,11 +56,13 @@ class HungRanks:
         return [hang_entry(hang, job.step_in_flight()), *self._blame(hang, now)]
 
     def _blame(self, hang: Hang | None, now: float) -> list[Effect]:
-        job, workers = self._job, self._job.members.workers()
+        workers = self._job.members.workers()
         culprits = hang.named if hang and hang.cause in (Cause.STUCK, Cause.KERNEL) else ()
         devices = [rank.device for rank in culprits]
-        if job.ran == max(job.plans) and job.stalls.is_in_step:
-            error = str(hang or "all ranks wait for each other")
-            job.attempts.record_error(ErrorKind.HANG, error, now, devices=devices)
+        # Outside a step, ranks that wait for slow storage may seem to be in different collectives.
+        is_mismatch = hang and hang.cause is Cause.MISMATCH and self._job.stalls.is_in_step
+        kind = ErrorKind.MISMATCH if is_mismatch else ErrorKind.HANG
+        text = str(hang or "all ranks wait for each other")
+        self._evidence.add(Error(kind, text, now, devices=tuple(devices)))
         hung = (workers[device] for device in devices if device in workers)
         return [Send(Fence(member, FaultKind.HANG, str(hang), is_certain=True)) for member in hung]

@@ -3,13 +3,10 @@
 It decides twice. The order to stop lets the ranks try to stay, and the plan, which knows more about
 the failure, lets the workers use the processes that did.
 
-Such a plan is an *attempt* until it commits a step. The attempt fails if a rank has an error, or if
-the ranks hang or lose a connection, unless a kill or a hardware error explains that. It also fails
-if no rank manages to stay. All ranks are then new, and nothing counts against a GPU, a layout or a
-limit. Plans carry the number of failures, so that a new leader knows it.
-
-A rank that is stuck while it leaves is replaced alone. But waiting for it is slower than a restart,
-so that recovery adds to the number of failures too.
+Until such a plan commits a step, any error, hang or lost connection may come from a kept process.
+The failure policy then bans recovery in place for some recoveries, as it does if no rank manages to
+stay. A rank that is stuck while it leaves is replaced alone, but waiting for it is slower than a
+restart, so the policy hears of that too.
 """
 
 from __future__ import annotations
@@ -19,27 +16,21 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.pauses import Pauses
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.journal.recovery import (
-    InPlaceFailedEntry,
-)
+from everstep.elastic.protocol.attempts import Error, ErrorKind
+from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.messages import (
     Origin,
     Quiesce,
-    Quiesced,
 )
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.health.formatting import duration
 
-ATTEMPTS = 2
-"""The number of attempts in a row that may fail before the job uses new processes for a while."""
-RESTARTS_SECONDS = 24 * 3600.0
 STAGE_STARTS = 3
 """The time for each phase of an attempt, as a multiple of a whole start of new processes."""
 
@@ -47,57 +38,21 @@ STAGE_STARTS = 3
 class InPlace:
     """The recoveries in place of `job`. `obstacle` returns the job's own reason against one."""
 
-    def __init__(self, job: Job, pauses: Pauses, obstacle: Callable[[], str]) -> None:
+    def __init__(
+        self, job: Job, policy: FailurePolicy, pauses: Pauses, obstacle: Callable[[], str]
+    ) -> None:
         self._job, self._pauses, self._obstacle = job, pauses, obstacle
-        self._trouble = ""
-        """The first sign that the latest plan's attempt has failed."""
+        self._policy = policy
         self._why_killed = ""
 
-    # The outcome of an attempt.
-
-    @property
-    def is_attempt(self) -> bool:
-        """Whether the latest plan is in place, and has yet to commit a step."""
-        plan = self._job.plan
-        return plan is not None and plan.is_in_place and not self._job.has_trained
-
-    def record_trouble(self, sign: str) -> None:
-        """Record an error, a hang or a lost connection in an attempt."""
-        self._trouble = self._trouble or sign
-
-    def record_order(self, quiesce: Quiesce) -> None:
-        """Record an order to stop, which may be all that a new leader knows of a hung attempt."""
-        self._job.attempts.has_aborted |= quiesce.urgent and quiesce.in_place
-        if quiesce.ask_agents and self.is_attempt:
-            self.record_trouble(quiesce.cause)
-
-    @property
-    def failure(self) -> str:
-        """The reason why the latest plan's attempt has failed, or ""."""
-        return "" if self._job.attempts.has_other_cause else self._trouble
-
-    @property
-    def _failed_before(self) -> int:
-        """The number of attempts in a row that had failed when the latest plan's ranks stopped."""
-        plan = self._job.plan
-        if plan is None or plan.snapshots is None:
-            return 0
-        has_worked = plan.is_in_place and self._job.has_trained and not self.failure
-        return 0 if has_worked and not plan.snapshots.is_delayed else plan.snapshots.failed_in_place
-
-    @property
-    def _answers(self) -> Collection[Quiesced]:
-        return self._job.quiescence.answers.by_member.values()
-
-    def _why_leaving_failed(self) -> str:
-        """Return why the way in which the ranks have left rules out a plan in place, or ""."""
-        gave_up = [answer for answer in self._answers if answer.why_new]
-        if gave_up and all(answer.origin is Origin.NEW for answer in self._answers):
-            return f"no rank could stay: {gave_up[0].why_new}"
+    def error_in_leaving(self, now: float) -> Error | None:
+        """Return what went wrong when the ranks tried to keep their processes, if anything."""
+        answers = self._job.quiescence.answers.by_member.values()
+        gave_up = [answer for answer in answers if answer.why_new]
+        if gave_up and all(answer.origin is Origin.NEW for answer in answers):
+            return Error(ErrorKind.IN_PLACE, f"no rank could stay: {gave_up[0].why_new}", now)
         late = next((answer for answer in gave_up if answer.is_late), None)
-        if late is not None and self._failed_before + 1 >= ATTEMPTS:
-            return f"on {late.member.device}, {late.why_new}"
-        return ""
+        return Error(ErrorKind.STUCK_ABORT, late.why_new, now, late.member) if late else None
 
     # The order to stop.
 
@@ -108,12 +63,12 @@ class InPlace:
             return why
         if plan is None or plan.snapshots is None:
             return "the job is starting"
-        if failure := self.failure:
-            return f"the recovery in place failed: {failure}"
-        if (left := plan.snapshots.restarts_until - now) > 0:
-            return (
-                f"{ATTEMPTS} recoveries in place failed, and the next is tried in {duration(left)}"
-            )
+        if ban := self._policy.ban_of(Subject.IN_PLACE):
+            if ban.recoveries is None:
+                return ban.reason
+            return f"the recovery in place failed: {ban.reason}"
+        if why := self._policy.why_new_processes(now):
+            return why
         if job.announced is not None and not job.announced.in_place:
             return self._why_killed or "an earlier leader had the ranks killed"
         return self._obstacle()
@@ -122,7 +77,7 @@ class InPlace:
         """Let the ranks that `quiesce` stops keep their processes, if they may."""
         job, plan = self._job, self._job.plan
         is_starting = plan is None or job.ran != plan.generation
-        if is_starting and not (job.is_announced or self.is_attempt):
+        if is_starting and not (job.is_announced or self._policy.evidence.is_in_place):
             why_not = "the ranks were still starting"
         self._why_killed = self.why_not(now) or why_not
         if self._why_killed or plan is None:
@@ -137,9 +92,7 @@ class InPlace:
     # The plan.
 
     def _resting(self, now: float) -> Collection[Member]:
-        return (
-            () if self.why_not(now) or self._why_leaving_failed() else self._job.quiescence.resting
-        )
+        return () if self.why_not(now) else self._job.quiescence.resting
 
     def is_warm(self, plan: Plan | NoPlan, now: float) -> bool:
         """Return whether `plan` needs no new process."""
@@ -185,28 +138,11 @@ class InPlace:
             return known
         return self._pauses.latest or max(known, job.running_since - job.planned_at)
 
-    def close(self, plan: Plan, now: float) -> tuple[Plan, list[Effect]]:
-        """Judge the latest attempt, and write the outcome into the next `plan`."""
-        job, before = self._job, self._job.plan
-        if before is None or rules_of(job.shape).why_new_processes:
-            self._trouble = ""
-            return plan, []
-        assert before.snapshots is not None and plan.snapshots is not None
-        reason = self.failure or self._why_leaving_failed()
-        is_delayed = any(answer.is_late for answer in self._answers)
-        failed = self._failed_before + bool(reason or is_delayed)
-        seconds = RESTARTS_SECONDS if failed >= ATTEMPTS else 0.0
-        generation = (before if self.failure else plan).generation
-        entry = InPlaceFailedEntry(generation=generation, reason=reason, restarts_seconds=seconds)
-        snapshots = replace(
-            plan.snapshots,
-            start_seconds=self.start_seconds,
-            failed_in_place=failed % ATTEMPTS,
-            is_delayed=is_delayed,
-            restarts_until=now + seconds if seconds else before.snapshots.restarts_until,
-        )
-        self._trouble = ""
-        return replace(plan, snapshots=snapshots), [entry] if reason else []
+    def hand_to(self, plan: Plan) -> Plan:
+        """Write the measured time of a start into the next `plan`, so that new leaders know it."""
+        if plan.snapshots is None or rules_of(self._job.shape).why_new_processes:
+            return plan
+        return replace(plan, snapshots=replace(plan.snapshots, start_seconds=self.start_seconds))
 
 
 def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:

@@ -13,11 +13,9 @@ This loop adds the following to the phases that every `Job` has:
 - **A replica that lost a GPU** may continue at a reduced TP degree without optimizer state, as a
   *guest*. Its speed is measured (`guest_calibration`). There are no guests when the ranks restart
   only to save a checkpoint, or to rerun a step on other GPUs.
-- **Guests are disabled** until the job's next start (`guest_refusal`) if a rank rejects them.
-  Replicas that lost a GPU are then dropped.
 - **The first recovery of each kind repeats a step**, and must give its result (`recovery_checks`).
 - **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`).
-- **Failures that repeat** rule out guests, a layout or a GPU, or end the job (`repeated_failures`).
+- **One table** decides what follows a failed plan (`policy`), such as a ban or a pause (`retries`).
 - **A wrong result** leads to a rerun or a halt (`wrong_results`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command may change** while the job runs (`command_updates`).
@@ -30,32 +28,33 @@ import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
 from everstep.elastic.controller.anomalies import describe
-from everstep.elastic.controller.attempts import may_be_software
 from everstep.elastic.controller.events import Effect, SnapshotsFound
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
+from everstep.elastic.controller.journal_entries import describe_refusal, unreadable_entry
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
-from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
 from everstep.elastic.controller.megatron.hung_ranks import HungRanks
 from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
 from everstep.elastic.controller.megatron.pauses import Pauses
+from everstep.elastic.controller.megatron.policy.evidence import Evidence, outage_in
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
+from everstep.elastic.controller.megatron.policy.table import DAY
 from everstep.elastic.controller.megatron.ranks_kept import RanksKept
 from everstep.elastic.controller.megatron.recovery_checks import RecoveryChecks
-from everstep.elastic.controller.megatron.repeated_failures import RepeatedFailures
 from everstep.elastic.controller.megatron.replacements import Replacements
+from everstep.elastic.controller.megatron.retries import Retries
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.saves import MegatronSaves
-from everstep.elastic.controller.megatron.script_errors import ScriptErrors
 from everstep.elastic.controller.megatron.shortage import Shortage
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.megatron.warm_ups import WarmUps
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
-from everstep.elastic.controller.same_error import ErrorKind
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import with_command
 from everstep.elastic.planning.megatron.full_replicas import rules_of
@@ -68,24 +67,24 @@ from everstep.elastic.planning.megatron.planner import (
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.anomalies import Remedy
+from everstep.elastic.protocol.attempts import Error, ErrorKind, Response
+from everstep.elastic.protocol.bans import Ban, Source, Subject, bans_for_mismatches
+from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotDamagedEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, PlanEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
-    ConnectionLost,
-    DeviceNotice,
-    Failed,
+    CheckpointRefused,
     GuestsRefused,
     InPlaceFailed,
     PhaseDone,
     Quiesce,
     RankStarted,
     RecoveryChecked,
-    RecoveryPhase,
     RollbackRequested,
     SaveRequested,
     ScriptEnded,
@@ -110,10 +109,10 @@ class MegatronJob(Job):
 
     saves: MegatronSaves
     updates: CommandUpdates
+    errors: Evidence
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
-        # A step's snapshot is committed during the next step.
-        super().__init__(inputs, now, commit_lag=1)
+        super().__init__(inputs, now)
         self.updates = CommandUpdates(self.plans, self.shape)
         self.shape = self.updates.switch_shape(self.shape)
         self._rules = rules = rules_of(self.shape)
@@ -122,23 +121,24 @@ class MegatronJob(Job):
         self._track_saves(saves, inputs, now)
         for plan in self.plans.values():
             saves.discard_steps(plan.generation, plan.resume_step)
-        self._errors = ScriptErrors()
+        self.policy = policy = FailurePolicy(self, inputs.record, self._findings)
+        self.errors = policy.evidence
         self._checks = RecoveryChecks(self, inputs.shape.workers)
         self._states = MegatronStates(self, saves, checkpoints, self._checks)
-        self._end = MegatronEnding(self, self._states, self._errors, checkpoints)
+        self._end = MegatronEnding(self, self._states, policy, checkpoints)
         self._search = SnapshotSearch(self, self._states, saves)
         self._terminations = Terminations(self, self._states)
         self._replacements = Replacements(self)
-        self._refusal = GuestRefusal(rules.why_no_guests)
-        self._repeats = RepeatedFailures(self, self._states, self._errors, self._refusal, self._end)
+        self._restrictions = Restrictions(self)
+        self._retries = Retries(self, policy, self._states)
         self._rollbacks = Rollbacks(self, self._states, self._end)
-        self._results = WrongResults(self, self._states, self._end, self._rollbacks)
+        self._results = WrongResults(self, policy, self._states, self._end, self._rollbacks)
         self._shortage = Shortage(self, self._states, self._terminations, self._end)
-        self._calibration = GuestCalibration(self)
-        self._memory = MemoryReadings(self)
+        self._calibration = GuestCalibration(self, self._learn_slowdown)
+        self._memory = MemoryReadings(self, self._learn_memory)
         self._pauses = Pauses(self)
-        self._hung = HungRanks(self)
-        self._in_place = InPlace(self, self._pauses, self._why_new_processes)
+        self._hung = HungRanks(self, self.errors)
+        self._in_place = InPlace(self, policy, self._pauses, self._why_new_processes)
         self._warm_ups = WarmUps(self, self._in_place)
         self._kept: RanksKept | None = None
         self._restart_for: str | None = None
@@ -189,17 +189,18 @@ class MegatronJob(Job):
             case GuestsRefused() if self.updates.is_on_trial(note.generation) and self._has_guests:
                 self._fail_trial(f"guests cannot run: {note.reason}")
             case RecoveryChecked() if is_current:
-                return self._record_check(note) + self._cut_pause_short(now)
-            case GuestsRefused():
-                return self._refusal.record(note)
+                return self._record_check(note, now) + self._cut_pause_short(now)
+            case GuestsRefused() if is_current:
+                return self._refuse_guests(note, now)
             case ScriptRaised():
                 if is_current and self._restart_for is None:
                     self._restart_for = f"{note.member.device} raised {note.error}"
-                    if not self.is_announced:
-                        self.attempts.record_other_cause(self.step_in_flight())
-                return self._errors.record(note)
+                has_run = self.committed >= self._states.first_step
+                result = self.errors.record_exception(note, now, has_run=has_run)
+                return result + self._cut_pause_short(now)
             case InPlaceFailed() if is_current:
-                self._in_place.record_trouble(sign := f"on {note.member.device}, {note.reason}")
+                self.errors.add(Error(ErrorKind.IN_PLACE, note.reason, now, note.member))
+                sign = f"on {note.member.device}, {note.reason}"
                 self._restart_for = self._restart_for or f"the recovery in place failed {sign}"
                 return self._cut_pause_short(now)
             case RankStarted() if self._kept is not None:
@@ -217,35 +218,60 @@ class MegatronJob(Job):
                 self._search.record_found(note)
         return []
 
-    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Record a failure, which a recovery in place may have caused."""
-        is_suspect = (
-            isinstance(failed, Failed)
-            and may_be_software(failed)
-            and not self.attempts.follows_abort(failed)
-        )
-        if is_suspect and self._in_place.is_attempt and failed.member in self.placed:
-            self._in_place.record_trouble(f"on {failed.member.device}, {failed.failure.evidence}")
-        return super().record_failure(failed)
-
-    def _record_check(self, checked: RecoveryChecked) -> list[Effect]:
+    def _record_check(self, checked: RecoveryChecked, now: float) -> list[Effect]:
         verdict = checked.verdicts[0]
         if verdict.stops_ranks and self.updates.is_on_trial(checked.generation):
             self._fail_trial(verdict.reason)
             return []
         if verdict.stops_ranks and self._restart_for is None:
-            self._restart_for = f"the recovery {verdict.kind.phrase} did not pass its check"
-            self.attempts.record_other_cause(self.step_in_flight())
-        return self._checks.record(checked)
+            self._stop_for(f"the recovery {verdict.kind.phrase} did not pass its check", now)
+        entries = self._checks.record(checked)
+        self.policy.collect(now)
+        return entries
 
-    def record_lost_connection(self, lost: ConnectionLost, now: float) -> None:
-        """Record an error of NCCL or gloo, which counts if the ranks could connect at their start.
+    def _refuse_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:
+        """Ban reduced TP, because a rank has found it impossible or a guest could not start."""
+        generation, member, reason = refused.generation, refused.member, refused.reason
+        if self._has_guests and (kind := outage_in(reason, has_run=False)):
+            self._restart_for = self._restart_for or reason
+            self.errors.add(Error(kind, reason, now, member, (member.device,)))
+            return []
+        known = self.policy.ban_of(Subject.REDUCED_TP)
+        if rules_of(self.shape).why_no_guests or (known and known.source is not Source.FAILURES):
+            return []
+        ban = Ban(
+            subject=Subject.REDUCED_TP,
+            source=Source.RANK,
+            reason=reason,
+            # What a rank finds without any guest is a property of the script.
+            until=now + DAY if self._has_guests else None,
+            generation=generation,
+        )
+        self.policy.ban(ban)
+        entry = GuestsRefusedEntry(generation=generation, member=str(member), reason=reason)
+        return [*self.policy.store(), entry]
 
-        Otherwise the network may be down for a while, and the job keeps trying.
-        """
-        super().record_lost_connection(lost, now)
-        if self.ran == lost.generation:
-            self.attempts.record_error(ErrorKind.CONNECTION, lost.detail, now, lost.member)
+    def _stop_for(self, finding: str, now: float) -> None:
+        """Restart the ranks over a finding that has its own remedy, and is no failed attempt."""
+        self._restart_for = self._restart_for or finding
+        self.errors.add(Error(ErrorKind.HANDLED, finding, now))
+
+    def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
+        """Record an error of NCCL or gloo."""
+        super().record_lost_connection(member, now, detail)
+        self.errors.record_lost_connection(member, now, detail)
+
+    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Load an older state. If the storage is away, the failure policy decides instead."""
+        cause, member = describe_refusal(refused), refused.member
+        kind = ErrorKind.HANDLED if refused.is_damaged else ErrorKind.STORAGE
+        self.errors.add(Error(kind, f"{cause}: {refused.reason}", now, member, (member.device,)))
+        if self.stops_at_once:
+            return []
+        if refused.is_damaged:
+            return self.announce(cause, True, now)
+        entry = unreadable_entry(refused, self.policy.patience_left(now))
+        return [entry, *self.announce(cause, True, now)]
 
     def _fail_trial(self, reason: str, traceback: str = "") -> None:
         """Record that the ranks failed with a new command from `everstep update`, which reverts it.
@@ -261,18 +287,16 @@ class MegatronJob(Job):
 
     def record_phase(self, done: PhaseDone) -> list[Effect]:
         """Record that a rank finished a phase of its startup."""
-        if done.phase is not RecoveryPhase.REBUILD and not self._is_guest(done.member):
-            self._repeats.has_loaded = True
         if self._kept is not None:
             self._kept.record(done)
         return super().record_phase(done)
 
-    def after_reports(self) -> list[Effect]:
+    def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
         """Journal what the latest recovery has kept, once it has led to a step."""
         if self._kept is None or (entry := self._kept.entry()) is None:
-            return []
+            return effects
         self._kept = None
-        return [entry]
+        return [entry, *effects]
 
     def _is_guest(self, member: Member) -> bool:
         return self.plan is not None and member in self.plan.guest_members
@@ -286,13 +310,14 @@ class MegatronJob(Job):
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
             self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
             return []
-        result = self.anomalies.record(anomaly)
+        if result := self.anomalies.record(anomaly):
+            result += self._results.count_transient(anomaly, now)
         if not result or anomaly.generation != max(self.plans):
             return result
         cause = f"{describe(anomaly)}: {anomaly.reason}"
-        if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK):
-            self._restart_for = cause
-        result += self._results.remedy(anomaly, cause, is_attempt=self._in_place.is_attempt)
+        if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
+            self._stop_for(cause, now)
+        result += self._results.remedy(anomaly, cause)
         return result + self._cut_pause_short(now)
 
     def _cut_pause_short(self, now: float) -> list[Effect]:
@@ -311,62 +336,57 @@ class MegatronJob(Job):
         self.saves.recall(journaled)
         self._pauses.recall(journaled)
         self._states.recall(journaled)
-        self._errors.recall(journaled, self.plans.keys())
         result = self._rollbacks.recall(journaled)
         if not self.plans:
             return result
-        self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
-        self._repeats.require_memory()
-        result += self._refusal.recall(self.plans, statuses, journaled)
         for status in statuses:
             if not self._is_guest(status.member):
                 self._memory.record(status.memory)
-            if RecoveryPhase.RESHARD in status.phases and not self._is_guest(status.member):
-                self._repeats.has_loaded = True
             if not self.saves.is_discarded(status.committed_in, status.committed):
                 self._states.committed_before = max(self._states.committed_before, status.committed)
             if status.finalized is not None:
                 result += self.saves.record(status.finalized, now)
-            for note in status.checked, status.script, status.in_place_failed:
+            for note in (
+                status.checked,
+                status.script,
+                status.in_place_failed,
+                status.guests_refused,
+            ):
                 if note is not None:
                     result += self.record_report(note, now)
             if status.anomaly is not None and status.anomaly.generation == max(self.plans):
                 result += self.record_anomaly(status.anomaly, now)
         self._results.recall()
+        self.policy.collect(now)
         return result
 
     def complete_if_done(self, now: float) -> list[Effect]:
         """End the job if its script has ended, or restart the ranks after a reported problem."""
-        result = self._judge_suspects() + self.end_if_saved(now)
+        if self.plan is not None and self.committed >= self.plan.resume_step:
+            self._results.readmit_suspects()
+        result = self.end_if_saved(now)
         if self._announced or self.phases.is_interrupted:
             return result
-        if self._refusal.reason and self._has_guests:
-            self.recoveries.forget_fruitless()
-            return result + self.announce(f"guests cannot run: {self._refusal.reason}", True, now)
+        if self._has_guests and (ban := self.policy.ban_of(Subject.REDUCED_TP)):
+            self._stop_for(f"guests cannot run: {ban.reason}", now)
         if self._restart_for is None:
             return result
         return result + self.announce(self._restart_for, True, now)
-
-    def _judge_suspects(self) -> list[Effect]:
-        """Readmit or remove the GPUs suspected of an error, once other GPUs have rerun the step."""
-        plan = self.plan
-        if plan is None or self.committed < plan.resume_step:
-            return []
-        self._results.readmit_suspects()
-        return self._repeats.fence_confirmed_suspects()
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Start a recovery from a deadlock, and report the ranks that caused it as hung."""
         hang, generation = self.stalls.hang, self.generation
         result = super().break_stall(awaited, now)
-        if self.generation == generation or self._falls_back:
+        first = self.errors.first
+        if self.generation == generation or (first and first.kind is ErrorKind.IN_PLACE):
             return result
         return [*self._hung.after_deadlock(hang, now), *result]
 
     def recover_blindly(self, cause: str, now: float, *, abort_all: bool = False) -> list[Effect]:
-        """Start a recovery from an unexplained failure, which ends any attempt in place."""
-        if self._in_place.is_attempt:
-            self._in_place.record_trouble(cause)
+        """Start a recovery from a deadlock, or from a lost connection that nothing explains."""
+        if abort_all:
+            # Any other report, and the diagnosis of the deadlock, says more than this.
+            self.errors.add(Error(ErrorKind.HANG, cause, now, is_late=True))
         # A link that broke one communicator may have broken idle ones too.
         return super().recover_blindly(cause, now, abort_all=True)
 
@@ -379,11 +399,9 @@ class MegatronJob(Job):
             return "the job is ending"
         if self._next_trial or self.updates.is_on_trial(latest):
             return "an update changes the command"
-        if self.attempts.expects_repeat or self._errors.raised_in(latest):
-            return "only new processes can show whether the error repeats"
         if why := self._results.why_new_processes:
             return why
-        if not self._states.snapshots_are_on:
+        if self._states.why_no_snapshots:
             return "the job takes no snapshots"
         return self._checks.why_new_processes
 
@@ -393,12 +411,9 @@ class MegatronJob(Job):
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Begin waiting for the ranks to leave the script or to be killed."""
-        self._in_place.record_order(quiesce)
+        if quiesce.urgent and quiesce.in_place:
+            self.errors.record_abort()
         return super().quiesce(quiesce, now)
-
-    @property
-    def _falls_back(self) -> bool:
-        return bool(self._in_place.failure)
 
     def _kill_leaving_ranks(self, now: float) -> list[Effect]:
         """Stop waiting for aborts that may be stuck, if the snapshot must be written soon."""
@@ -410,18 +425,23 @@ class MegatronJob(Job):
     # Plans.
 
     def situation(self, now: float) -> Situation:
-        """Return the planner's input, with the suspected GPUs and the reasons against guests."""
-        situation = self._results.restricting(self.attempts.avoiding(super().situation(now)))
-        # A GPU on which the script raised an exception leaves only if a spare replaces it.
-        suspects = self._errors.suspects - situation.leaving
-        situation = dataclasses.replace(
-            situation,
-            leaving=situation.leaving | suspects,
-            degraded=situation.degraded | suspects,
-            rollback=self._states.why_back,
-            guests_refused=self._refusal.reason,
-        )
-        return self._checks.restricting(situation)
+        """Return the planner's input, without what is banned or must stay out of a rerun."""
+        situation = self._results.restricting(super().situation(now))
+        situation = dataclasses.replace(situation, rollback=self._states.why_back)
+        return self._restrictions.applied_to(situation, self.policy.record.bans)
+
+    def _findings(self) -> list[Ban]:
+        """Return the bans that follow from the checks of recoveries and from a lack of memory."""
+        bans = bans_for_mismatches(self._checks.mismatches)
+        if why := self._states.why_no_snapshots:
+            bans.append(Ban(subject=Subject.SNAPSHOTS, source=Source.RANK, reason=why))
+        return bans
+
+    def _learn_slowdown(self, slowdown: float) -> None:
+        self.shape = self.shape.with_megatron(guest_slowdown=slowdown)
+
+    def _learn_memory(self, memory: MemoryProfile | None) -> None:
+        self.shape = self.shape.with_megatron(memory=memory)
 
     def nodes_in_use(self) -> frozenset[int]:
         """Return the nodes that the job needs, which therefore may not leave it.
@@ -480,6 +500,8 @@ class MegatronJob(Job):
         if (decided := self._rollbacks.decide()) is not None:
             return result + decided + self.plan_now(now)
         state = self._states.to_load()
+        if isinstance(state, NoPlan) and self._states.may_start_over:
+            state = State(self._states.first_step - 1)
         if isinstance(state, NoPlan):
             if self.ending is None:
                 self._end.begin("halted", self.failures.with_first_failure(state.reason))
@@ -489,21 +511,16 @@ class MegatronJob(Job):
     def _plan_from(self, state: State, now: float) -> list[Effect]:
         """Make the plan whose ranks load `state`, or else wait or end the job."""
         result = self.updates.record_commit(state.step)
-        result += self._repeats.judge_errors(state, now)
-        if not self._falls_back:
-            result += self._repeats.judge_recoveries()
+        result += self._judge(state, now)
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
-        if not (self._in_place.is_attempt or self._falls_back):
-            result += self._repeats.judge_attempt(state)
-        self._refusal.follow_flags(rules_of(self.shape).why_no_guests)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
         is_leaving = self._terminations.hold_all_copies(state.holders)
         needs_copy = is_leaving or self._rollbacks.abandons_checkpoint(state)
         if needs_copy and (order := self._states.write(state, now)):
             return result + order
-        if self.ending is not None and self._save_fails_again:
-            return result + self._end.by_writing(state, self.attempts.describe(), now)
+        if (waits := self._retries.wait(state, now)) is not None:
+            return result + waits
         restart, situation = self._states.restart_from(state), self.situation(now)
         if self.ending is None:
             situation = self._terminations.without_them(situation)
@@ -514,10 +531,6 @@ class MegatronJob(Job):
         waits = self._replacements.wait(situation, restart, plan, now, is_warm=is_warm)
         if waits is not None:
             return result + waits
-        if isinstance(plan, Plan) and not self.ending and self.attempts.is_hopeless(plan):
-            self._end.begin("halted", self.attempts.describe())
-            self.attempts.acquit()
-            return result + self.plan_now(now)
         if isinstance(plan, Plan):
             plan = self._with_check(self._in_place.add_to_plan(plan, now), state, chosen_from, now)
             return result + self._end.store(now) + self._publish_restart(plan, now)
@@ -528,11 +541,22 @@ class MegatronJob(Job):
             return result if may_start else result + self.halt(plan.reason, now)
         return result + self._shortage.wait(state, plan.reason, now)
 
-    @property
-    def _save_fails_again(self) -> bool:
-        """Whether the ranks that were only to save a checkpoint had an error that repeats."""
-        snapshots = self.plan.snapshots if self.plan else None
-        return bool(snapshots and snapshots.saves_first and self.attempts.repeated)
+    def _judge(self, state: State, now: float) -> list[Effect]:
+        """Have the policy judge the latest plan, and halt or return to the old size if told to."""
+        committed = max(state.step, self.committed)
+        result = self.policy.judge(committed, now, self._in_place.error_in_leaving(now))
+        decision = self.policy.decision
+        if decision is None or self.ending is not None:
+            return result
+        if decision.response is Response.HALT:
+            self._end.begin(self._results.outcome, decision.reason)
+        size = self.scaling.size_before(self.shape)
+        if decision.response is Response.REVERT_SIZE and size is not None:
+            reason = f"it could not train at a size of {self.shape.replicas}: {decision.reason}"
+            self.shape = dataclasses.replace(self.shape, replicas=size)
+            result += self.scaling.revert(reason, self.generation)
+            self.resize(now)
+        return result
 
     def _with_check(self, plan: Plan, state: State, situation: Situation, now: float) -> Plan:
         """Make the first recovery of a kind repeat a step, if need be from an earlier snapshot."""
@@ -553,9 +577,11 @@ class MegatronJob(Job):
         before, committed = self.plan, min(self.committed, plan.resume_step - 1)
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
-        plan, result = self._in_place.close(self._rollbacks.hand_to(plan), now)
+        plan = self._in_place.hand_to(self._rollbacks.hand_to(plan))
         self._results.carry_over(plan)
+        result = self.policy.store()
         result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
+        self.policy.record_plan()
         self.saves.discard_steps(plan.generation, plan.resume_step)
         self._pauses.record_plan(plan.generation, now)
         self._warm_ups.record_plan(plan)
@@ -618,6 +644,9 @@ class MegatronJob(Job):
     def _size_problem(self, replicas: int) -> str:
         if not self._survives_a_pause:
             return "the job takes no snapshots and has no --save, so a restart would lose it"
+        for ban in self.policy.record.bans:
+            if 0 < replicas <= ban.replicas:
+                return ban.reason
         return self._checks.why_not(RecoveryKind.FEWER_REPLICAS) or super()._size_problem(replicas)
 
     @property
@@ -656,20 +685,19 @@ class MegatronJob(Job):
         """Stop the ranks at once, so that the agents can write the snapshot."""
         return self._terminations.check(now)
 
-    def after_tick(self, now: float) -> list[Effect]:
-        """Save if nodes that the job needs were told to stop, even during a recovery."""
-        return self._kill_leaving_ranks(now) or self._terminations.check(now)
+    def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
+        """Store the failure policy's record, and save if needed nodes were told to stop."""
+        if not is_tick:
+            return self.policy.store()
+        if self.has_trained and not self.is_announced:
+            self.policy.release(now)
+        self.policy.collect(now)
+        stored = self.policy.store()
+        return stored + (self._kill_leaving_ranks(now) or self._terminations.check(now))
 
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue, after saving its committed steps."""
         return self._end.halt(reason, now)
-
-    def _exhausted(self, cause: str, urgent: bool) -> str | None:
-        """Count a recovery, and return the reason to halt if it exceeds a limit.
-
-        A job that is ending is limited by `SAVE_ATTEMPTS` instead.
-        """
-        return super()._exhausted(cause, urgent) if self.ending is None else None
 
     def resume_ending(self, request: SaveRequested | None) -> None:
         """Continue ending the job, if the previous leader had begun to."""

@@ -6,23 +6,25 @@ each worker's status has its latest reading, so a new leader knows as much as th
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import profile_of
-from everstep.elastic.protocol.gpu_memory import MemoryReading
+from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
 from everstep.elastic.protocol.plan import Plan
 
 
 class MemoryReadings:
-    """Keeps `MegatronRules.memory` in the shape of `job` up to date."""
+    """Calls `on_profile` with each new finding about the memory of `job`."""
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+    def __init__(self, job: Job, on_profile: Callable[[MemoryProfile | None], None]) -> None:
+        self._job, self._on_profile = job, on_profile
         self._fullest: MemoryReading | None = None
         if job.plan is not None and job.plan.snapshots is not None:
-            job.shape = job.shape.with_megatron(memory=job.plan.snapshots.memory)
+            self._on_profile(job.plan.snapshots.memory)
 
     def record(self, reading: MemoryReading | None) -> None:
         """Record the reading of a rank in a full replica, if it has one of the latest plan."""
@@ -31,7 +33,7 @@ class MemoryReadings:
             return
         if self._fullest is None or reading.free < self._fullest.free:
             self._fullest = reading
-            job.shape = job.shape.with_megatron(memory=profile_of(job.shape, plan, reading))
+            self._on_profile(profile_of(job.shape, plan, reading))
 
     def hand_to(self, plan: Plan) -> Plan:
         """Return the next `plan` with what is known so far, and start over with its readings."""

@@ -99,7 +99,7 @@ class Pauses:
         """Have the waiting GPUs considered again, once failures are rare enough for them to pay."""
         if self._postponed is not None and self.pays(*self._postponed, now):
             self._postponed = None
-            self._job.members.changes += 1
+            self._job.members.reconsider()
         return []
 
     def _entry(self, waiting: Sequence[Member], speedup: float, now: float) -> GrowthPostponedEntry:

@@ -9,7 +9,6 @@ Before the job gives up its snapshots, it checks a second step, whose result the
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Iterable, Sequence
 
@@ -19,7 +18,6 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.planner import State, newest_state
 from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
-from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
 from everstep.elastic.protocol.messages import RecoveryChecked
@@ -58,7 +56,7 @@ class RecoveryChecks:
     def why_new_processes(self) -> str:
         """The reason why the next plan may use no process that has run the script, or ""."""
         # Without snapshots, no step could be repeated to check such processes.
-        if why := self.why_not(RecoveryKind.IN_PLACE) or self.why_not(RecoveryKind.SAME_LAYOUT):
+        if why := self.why_not(RecoveryKind.SAME_LAYOUT):
             return why
         has_stopped = self._job.plan is not None and self._job.plan.generation == self._stopped_in
         is_open = has_stopped or self._doubts_in_place
@@ -69,13 +67,10 @@ class RecoveryChecks:
         verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
         return verdict is not None and verdict.outcome is Outcome.RETRIED
 
-    def restricting(self, situation: Situation) -> Situation:
-        """Add the layouts that have failed their checks to the planner's input."""
-        return dataclasses.replace(
-            situation,
-            guests_paused=self.why_not(RecoveryKind.REDUCED_TP) or situation.guests_paused,
-            fewer_refused=self.why_not(RecoveryKind.FEWER_REPLICAS),
-        )
+    @property
+    def mismatches(self) -> dict[RecoveryKind, str]:
+        """The kinds of recovery that have failed their checks, with what differed."""
+        return {k: it.reason for k, it in self._verdicts.items() if it.outcome is Outcome.MISMATCH}
 
     def record(self, checked: RecoveryChecked) -> list[Effect]:
         """Record the verdicts of the latest plan's ranks, several of which report them."""
@@ -85,10 +80,8 @@ class RecoveryChecks:
         own, *others = checked.verdicts
         if own.stops_ranks:
             self._stopped_in, self._second_step = generation, checked.second_step
-        if own.stops_ranks and not self.why_not(own.kind):
-            # The next attempt is not the same as this one.
-            self._job.recoveries.forget_fruitless()
-        self._job.members.changes += any(it.kind is not RecoveryKind.IN_PLACE for it in others)
+        if any(it.kind is not RecoveryKind.IN_PLACE for it in others):
+            self._job.members.reconsider()
         self._verdicts |= {verdict.kind: verdict for verdict in checked.verdicts}
         return [
             RecoveryCheckedEntry(

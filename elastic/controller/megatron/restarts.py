@@ -7,8 +7,8 @@ tells progress from a crash loop: a command that ran for long is assumed to have
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Collection, Iterable, Sequence
+from itertools import pairwise
 
 from msgspec.structs import replace
 
@@ -18,21 +18,26 @@ from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
+from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import MegatronSaves
-from everstep.elastic.controller.megatron.script_errors import error_entry
 from everstep.elastic.controller.megatron.terminations import without_nodes
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import MegatronPlanner, Restart, State, plan_restart
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.attempts import Decision, Response
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import HaltEntry, StillRunningEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
+    CheckpointRefused,
+    Quiesce,
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
@@ -44,25 +49,30 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.formatting import counted, duration
 
-CRASHES = 3
-"""The number of early exits in a row, with no failed worker to explain them, that halt the job."""
 STILL_RUNNING_SECONDS = 300.0
 
 
 class RestartsJob(Job):
     """The controller's state of a job at the level `restarts`, built from the store."""
 
+    errors: Evidence
+
     def __init__(self, inputs: JobInputs, now: float) -> None:
-        super().__init__(inputs, now, commit_lag=0)
+        super().__init__(inputs, now)
         self.updates = CommandUpdates(self.plans, self.shape)
         saves = MegatronSaves(inputs.checkpoints, rules_of(self.shape), self.shape.workers, now)
         self._track_saves(saves, inputs, now)
         self._replacements = Replacements(self)
         self._finished: set[Member] = set()
+        self.policy = FailurePolicy(self, inputs.record)
+        self._restrictions = Restrictions(self)
+        self.errors = self.policy.evidence
         self._error: ScriptRaised | None = None
-        """The first exit with an error under the latest plan, until it has been judged."""
-        self._crashes: list[ScriptRaised] = []
-        self._noted_at = self._stopped_at = now
+        """The first exit with an error under the latest plan."""
+        self._ran_seconds = 0.0
+        self._has_run = False
+        """Whether the command has ever run for so long that it must have found its files."""
+        self._noted_at = now
 
     @property
     def planner(self) -> Planner:
@@ -80,14 +90,21 @@ class RestartsJob(Job):
                 deadline = now + self.checkpoint_settings.grace_seconds
                 self.begin_ending("interrupted", "the command exited after a signal", -1, deadline)
         if isinstance(note, ScriptRaised) and note.generation == self.generation:
-            is_first, self._error = self._error is None, self._error or note
-            return [error_entry(note)] if is_first else []
+            self._error = self._error or note
+            has_run = self._has_run or now >= self.planned_at + self.limits.flap_window_seconds
+            return self.errors.record_exception(note, now, has_run=has_run)
         return []
 
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Restore where the command has exited, after a change of leader."""
+        """Restore when the command started and where it has exited, after a change of leader."""
+        starts = {
+            it.generation: it.at for it in journaled.of(PlanEntry) if it.generation in self.plans
+        }
+        self.planned_at = starts.get(max(self.plans, default=0), now)
+        spans = (later - start for start, later in pairwise(starts.values()))
+        self._has_run = max(spans, default=0.0) >= self.limits.flap_window_seconds
         reports = (status.script for status in statuses if status.script is not None)
         return [effect for report in reports for effect in self.record_report(report, now)]
 
@@ -102,54 +119,52 @@ class RestartsJob(Job):
             return end(self.phases, "completed", "the command exited with 0 on every rank")
         return []
 
-    def announce(
-        self,
-        cause: str,
-        urgent: bool,
-        now: float,
-        *,
-        ask_agents: bool = False,
-        abort_all: bool = False,
-    ) -> list[Effect]:
-        """Stop the command, and forget earlier failures if it has run for long since."""
+    def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
+        """Begin waiting for the command to stop, and note for how long it has run."""
         if not self.is_announced:
-            self._stopped_at = now
-        seconds = self._stopped_at - self.planned_at
+            self._ran_seconds = now - self.planned_at
+            self._has_run |= self._ran_seconds >= self.limits.flap_window_seconds
+        return super().quiesce(quiesce, now)
+
+    def _judge(self, now: float) -> list[Effect]:
+        """Have the policy judge the latest plan. One that ran for long starts all counts anew."""
         # A bug may show only after a slow start, or as the timeout of a collective.
-        if has_trained := seconds >= self.limits.progress_initial_seconds:
-            self._error, self._crashes = None, []
-        has_lost_worker = not self.placed <= self.members.alive()
-        if has_trained or (has_lost_worker and seconds >= self.limits.flap_window_seconds):
-            self.recoveries.forget_fruitless()
-        return super().announce(cause, urgent, now, ask_agents=ask_agents, abort_all=abort_all)
+        enough = self.limits.progress_initial_seconds
+        if not self.placed <= self.members.alive():
+            enough = min(enough, self.limits.flap_window_seconds)
+        return self.policy.judge(-1, now, is_unrelated=self._ran_seconds >= enough)
+
+    def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
+        """Record that the command has exited with an error of NCCL or gloo."""
+        super().record_lost_connection(member, now, detail)
+        self.errors.record_lost_connection(member, now, detail)
+
+    def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
+        """Store the failure policy's record."""
+        if is_tick:
+            if now >= self.planned_at + self.limits.flap_window_seconds:
+                self.policy.release(now)
+            self.policy.collect(now)
+        return self.policy.store()
 
     # Plans.
 
     def situation(self, now: float) -> Situation:
-        """Return the planner's input. A spare replaces a GPU on which the command keeps failing."""
-        situation = super().situation(now)
-        devices = {crash.member.device for crash in self._crashes}
-        suspects = devices - situation.leaving if len(self._crashes) > len(devices) else set()
-        return dataclasses.replace(
-            situation, leaving=situation.leaving | suspects, degraded=situation.degraded | suspects
-        )
+        """Return the planner's input, without the GPUs on which the command keeps failing."""
+        return self._restrictions.applied_to(super().situation(now), self.policy.record.bans)
 
     def plan_now(self, now: float) -> list[Effect]:
         """Start the command again. If that is impossible or pointless, wait or end the job."""
         if self.ending is not None:
             return end(self.phases, self.ending.outcome, self.ending.reason)
-        # When a worker dies, the other ranks exit with errors of their own.
-        if self._error is not None and self.placed <= self.members.alive():
-            self._crashes.append(self._error)
-        self._error = None
-        if len(self._crashes) >= CRASHES:
-            last, soon = self._crashes[-1], duration(self.limits.progress_initial_seconds)
-            return self.halt(
-                f"the command failed {CRASHES} times in a row within {soon} of its start "
-                f"(health.progress_initial_seconds), last with {last.error}; see "
-                f"logs/{last.member.log_name}",
-                now,
-            )
+        result = self._judge(now)
+        decision = self.policy.decision or Decision()
+        if decision.response is Response.HALT:
+            self.failures.forget_first()
+            return result + self.halt(decision.reason, now)
+        return result if now < decision.retry_at else result + self._start_again(now)
+
+    def _start_again(self, now: float) -> list[Effect]:
         leaving = {agent.node for agent in self.members.draining}
         situation = without_nodes(self.situation(now), leaving)
         restart = Restart(State(-1), -1, self.members.agents)
@@ -158,7 +173,8 @@ class RestartsJob(Job):
             return waits
         if isinstance(plan, NoPlan):
             return self._await_devices(len(situation.workers), now)
-        self._replacements, self._finished = Replacements(self), set()
+        self._replacements, self._finished, self._error = Replacements(self), set(), None
+        self.policy.record_plan()
         return self._publish(replace(plan, reason=self._describe(plan)), now)
 
     def _describe(self, plan: Plan) -> str:
@@ -192,7 +208,7 @@ class RestartsJob(Job):
         return (self._note_running,)
 
     def _note_running(self, now: float) -> list[Effect]:
-        if now < self._noted_at + STILL_RUNNING_SECONDS:
+        if now < max(self._noted_at, self.planned_at) + STILL_RUNNING_SECONDS:
             return []
         self._noted_at = now
         return [StillRunningEntry(generation=self.generation)]
@@ -229,6 +245,10 @@ class RestartsJob(Job):
         """Do nothing."""
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Do nothing."""
+        return []
+
+    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Do nothing."""
         return []
 

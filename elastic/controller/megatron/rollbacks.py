@@ -81,6 +81,11 @@ class Rollbacks:
             if _counts(entry):
                 self._job.anomalies.may_roll_back(entry.step)
             result += self._record(entry)
+        # A rollback for corrupt weights has no entry of its own, and the latest is reported again.
+        counted_in = {plan.generation, *(entry.generation for entry in entries)}
+        for corrupt in journaled.of(StepsCorruptEntry):
+            if corrupt.generation in self._job.plans.keys() - counted_in:
+                self._job.anomalies.may_roll_back(corrupt.last_step)
         return result
 
     # What is wanted.
@@ -247,8 +252,7 @@ class Rollbacks:
         self._recent.append(entry)
         self._close_request(entry.request)
         if entry.generation == self._generation:
-            job.pending_reruns.left_out = merged((*job.pending_reruns.left_out, *entry.skipped))
-            job.recoveries.forget_fruitless()
+            job.pending_reruns.leave_out(entry.skipped)
             self.abandon(first, last, _explained(entry))
         if entry.only_skips:
             return [entry]

@@ -42,7 +42,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import SnapshotInterval
-from everstep.elastic.protocol.plan import NoPlan, Plan
+from everstep.elastic.protocol.plan import NoPlan, Plan, StateSource
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots.commits import SLOTS
@@ -67,8 +67,8 @@ class MegatronStates:
         """The first step that the next plan may not load, and the reason."""
         self.corrupt = CorruptSteps(Journaled())
         """The steps that earlier leaders found to be corrupt."""
-        self.snapshots_are_on = True
-        """Whether the ranks take snapshots, which is assumed until one reports otherwise."""
+        self.why_no_snapshots = ""
+        """The reason that a rank has given for taking no snapshots, if any has."""
         self._off_in = 0
         """The latest generation that gave up snapshots. A later one may have the memory again."""
         self._is_memory_short = False
@@ -78,7 +78,7 @@ class MegatronStates:
     @property
     def takes_snapshots(self) -> bool:
         """Whether the ranks take snapshots that a recovery may load."""
-        return self.snapshots_are_on and not self._checks.why_not(RecoveryKind.SAME_LAYOUT)
+        return not (self.why_no_snapshots or self._checks.why_not(RecoveryKind.SAME_LAYOUT))
 
     @property
     def committed(self) -> int:
@@ -107,7 +107,8 @@ class MegatronStates:
         if not report.why_none:
             return self._record_pace(report) if report.generation > self._off_in else []
         self._off_in = max(self._off_in, report.generation)
-        is_news, self.snapshots_are_on = self.snapshots_are_on, False
+        is_news = not self.why_no_snapshots
+        self.why_no_snapshots = self.why_no_snapshots or report.why_none
         entry = NoSnapshotsEntry(
             generation=report.generation, reason=report.why_none, saves=self._saves.is_on
         )
@@ -120,7 +121,7 @@ class MegatronStates:
         if self._interval != before:
             effects.append(SnapshotIntervalEntry(step=step, steps=report.steps, cause=report.cause))
         if report.buffers:
-            self.snapshots_are_on, self._is_memory_short = True, report.buffers < SLOTS
+            self.why_no_snapshots, self._is_memory_short = "", report.buffers < SLOTS
             effects.append(
                 SnapshotCostEntry(
                     generation=generation,
@@ -141,10 +142,10 @@ class MegatronStates:
                 self.writes.written.add(SnapshotId(written.generation, written.step))
         for off in journaled.of(NoSnapshotsEntry):
             if off.generation >= min(plans):
-                self.snapshots_are_on, self._off_in = False, off.generation
+                self.why_no_snapshots, self._off_in = off.reason, off.generation
         for cost in journaled.of(SnapshotCostEntry):
             if cost.generation > self._off_in:
-                self.snapshots_are_on, self._is_memory_short = True, cost.buffers < SLOTS
+                self.why_no_snapshots, self._is_memory_short = "", cost.buffers < SLOTS
             # The next report is news even if it says that every step has a snapshot.
             self._interval = cost.generation, 0.0, ""
 
@@ -193,6 +194,13 @@ class MegatronStates:
         if newest >= rules.first_step and not self._saves.is_on:
             return NoPlan(f"{lost}, and there are no checkpoints, because the script has no --save")
         return State(rules.first_step - 1)
+
+    @property
+    def may_start_over(self) -> bool:
+        """Whether --max-restarts lets a job without --save train from its beginning again."""
+        sources = [plan.state_source for plan in self._job.plans.values()]
+        starts = max(1, sources.count(StateSource.INITIALIZE))
+        return not self._saves.is_on and starts <= self._job.limits.max_restarts
 
     def to_check(
         self, plan: Plan, state: State, *, has_warm_spare: bool

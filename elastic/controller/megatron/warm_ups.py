@@ -116,5 +116,6 @@ class WarmUps:
         return {member for member in idle if member.device not in avoided}
 
     def _reconsider_growth(self) -> None:
-        self._job.members.changes += self._is_holding
+        if self._is_holding:
+            self._job.members.reconsider()
         self._is_holding = False

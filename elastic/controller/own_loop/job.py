@@ -5,7 +5,7 @@ quickly. Afterward there is time to gather the lost GPUs in fewer replicas, and 
 batch by measured speeds.
 
 If a layout with missing GPUs runs out of memory, the job drops its reduced-TP replicas until all
-GPUs are back. If nothing is left to try (`elastic.controller.attempts`), a last plan gathers the
+GPUs are back. If nothing is left to try (`attempts`), a last plan gathers the
 surviving state, and the workers save it without running a step.
 """
 
@@ -20,15 +20,24 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.manifest import INITIAL, CheckpointId, PendingRerunRecord, Tier
 from everstep.elastic.checkpoint.node_local import sources
 from everstep.elastic.controller.anomalies import describe
+from everstep.elastic.controller.draining import placed_nodes
 from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Check, Job, JobInputs
-from everstep.elastic.controller.journal_entries import restored_entry
+from everstep.elastic.controller.journal_entries import (
+    describe_refusal,
+    restored_entry,
+    unreadable_entry,
+)
+from everstep.elastic.controller.own_loop.attempts import Attempts
 from everstep.elastic.controller.own_loop.ending import advance_ending, finish_ending
 from everstep.elastic.controller.own_loop.journal_entries import plan_entry
+from everstep.elastic.controller.own_loop.read_retries import ReadRetries
+from everstep.elastic.controller.own_loop.recoveries import Recoveries
 from everstep.elastic.controller.own_loop.skipped_updates import SkippedUpdates
 from everstep.elastic.controller.own_loop.stage_updates import TOO_LATE, StageUpdates
-from everstep.elastic.controller.same_error import ErrorKind
+from everstep.elastic.controller.own_loop.transients import Transients
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.controller.tiers import NO_NEW_START
 from everstep.elastic.controller.updates import Staging
@@ -46,12 +55,14 @@ from everstep.elastic.planning.replica_speed import ReplicaSpeed, ReplicaSpeeds
 from everstep.elastic.planning.situation import Situation
 from everstep.elastic.planning.straggler_mitigation import speeds_by_devices
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import CalibratedEntry, DisksAwaitedEntry, PlanEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
+    CheckpointRefused,
     Quiesce,
     SaveRequested,
     StepDone,
@@ -60,7 +71,8 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import NoPlan, PendingRerun, Plan, StateSource
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
-from everstep.health.events import DeviceId
+from everstep.health.events import DeviceId, Severity
+from everstep.health.formatting import duration
 from everstep.health.hangs import Cause
 
 
@@ -70,7 +82,11 @@ class OwnLoopJob(Job):
     updates: StageUpdates
 
     def __init__(self, inputs: JobInputs, staging: Staging, now: float) -> None:
-        super().__init__(inputs, now, commit_lag=0)
+        super().__init__(inputs, now)
+        self.errors = self.attempts = Attempts(self, inputs.shape.workers)
+        self.recoveries = Recoveries(self.limits, min(self.plans, default=self.generation))
+        self._read_retries = ReadRetries(inputs.checkpoints.timeout_seconds)
+        self._transients = Transients(inputs.reruns)
         self.updates = StageUpdates(self.plans, staging)
         self._track_saves(Saves(inputs.checkpoints, inputs.shape.workers, now), inputs, now)
         self.skipped = SkippedUpdates()
@@ -106,13 +122,15 @@ class OwnLoopJob(Job):
             self._speeds.add_measurement(done)
         self.skipped.record(done)
 
-    def after_reports(self) -> list[Effect]:
+    def after_reports(self, effects: list[Effect], now: float) -> list[Effect]:
         """Journal an update that has committed a step, before its checkpoint is finalized."""
-        return self.updates.record_commit(self.commits.newest)
+        updated = self.updates.record_commit(self.commits.newest)
+        return updated + effects + self._quarantine_culprits(now)
 
     def _resume(self, plan: Plan, at: float) -> list[Effect]:
         if plan.source_generation:
             self._change_seconds = max(0.0, at - self.planned_at)
+        self._read_retries.reset()
         return super()._resume(plan, at)
 
     def recall(
@@ -130,11 +148,98 @@ class OwnLoopJob(Job):
             self.attempts.record_error(ErrorKind.HANG, str(hang), now)
         return result
 
+    # Failures that repeat.
+
+    def announce(
+        self,
+        cause: str,
+        urgent: bool,
+        now: float,
+        *,
+        ask_agents: bool = False,
+        abort_all: bool = False,
+    ) -> list[Effect]:
+        """Tell the workers to stop, unless this recovery exceeds a limit."""
+        generation = self.generation + 1
+        # An announcement that replaces an unplanned one belongs to the same recovery.
+        if not self.is_announced and not self.recoveries.are_too_many(generation):
+            self.recoveries.count(urgent, self.commits.newest)
+            if urgent:
+                for saves in self.tiers.values():
+                    saves.record_failure()
+        if (exceeded := self.recoveries.exceeded(cause, generation)) is not None:
+            self.generation = generation
+            return self.halt(exceeded, now)
+        reverted = self._revert_failing_size(cause, generation) if urgent else []
+        stop = super().announce(cause, urgent, now, ask_agents=ask_agents, abort_all=abort_all)
+        return reverted + stop
+
+    def _revert_failing_size(self, cause: str, generation: int) -> list[Effect]:
+        """Return to the previous size if the job keeps failing before a step at its new one."""
+        size = self.scaling.size_before(self.shape)
+        if size is None or self.has_trained or self.ending:
+            return []
+        if not self.recoveries.gives_up_size(self.scaling.changes, max(self.plans)):
+            return []
+        reason = f"it could not train at a size of {self.shape.replicas}: {cause}"
+        self.shape = dataclasses.replace(self.shape, replicas=size)
+        return self.scaling.revert(self.failures.with_first_failure(reason), generation)
+
+    def begin_after(self, generation: int) -> None:
+        """Continue the plan numbering of an earlier run, whose recoveries do not count."""
+        super().begin_after(generation)
+        self.recoveries.first_generation = self.generation
+
+    def _close_attempt(self, step: int) -> list[Effect]:
+        """Judge the latest plan, unless the job is about to run another size or command anyway."""
+        plan = self.plan
+        if (
+            plan is None
+            or self.scaling.is_resized(self.shape)
+            or self.updates.is_on_trial(plan.generation)
+        ):
+            return []
+        return self.attempts.close(plan, step, self.shape.workers)
+
+    def _quarantine_culprits(self, now: float) -> list[Effect]:
+        """Quarantine the GPUs whose repeated error ended when other GPUs ran the step."""
+        if not self.attempts.is_overcome(self.commits.newest):
+            return []
+        result: list[Effect] = []
+        for device in self.attempts.culprits(self.placed):
+            result += self.quarantine.blame(device, Severity.FATAL, now)
+            if self.members.is_ready(device):
+                self.quarantine.record_return(device, now)
+        self.attempts.acquit()
+        self.members.reconsider()
+        return result
+
+    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Roll back further, or read the checkpoint again until the time for that is up."""
+        if self.is_announced:
+            return []
+        self.recoveries.forget_fruitless()
+        if refused.is_damaged:
+            self._read_retries.reset()
+            return self.announce(describe_refusal(refused), True, now)
+        if not (seconds := self._read_retries.record_failure(now)):
+            return self.halt(
+                f"the checkpoint could not be read for {duration(self._read_retries.seconds)} "
+                f"(checkpoint.timeout_seconds), last by {refused.member.device}: {refused.reason}; "
+                "it is kept, so start the job again when the storage works",
+                now,
+            )
+        # Time limits these attempts, so they do not count toward health.max_recoveries.
+        self.recoveries.first_generation += 1
+        stop = self.announce(describe_refusal(refused), True, now)
+        return [unreadable_entry(refused, seconds), *stop]
+
     # Numerical faults.
 
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Record a numerical fault, and apply the remedy on which the workers have agreed."""
-        result = self.anomalies.record(anomaly)
+        if result := self.anomalies.record(anomaly):
+            result += self._transients.record(anomaly)
         is_current = anomaly.generation == self.generation and not self.is_announced
         if not result or not is_current:
             return result
@@ -202,7 +307,7 @@ class OwnLoopJob(Job):
         self.begin_ending(outcome, reason, step - 1, deadline)
         return self.end_if_saved(now)
 
-    def halt_if_diverged(self, now: float) -> list[Effect]:
+    def _halt_if_diverged(self, now: float) -> list[Effect]:
         """End the job if too many steps in a row skipped their optimizer update."""
         steps = self.skipped.in_a_row
         if len(steps) < self.shape.max_skipped_updates:
@@ -272,8 +377,10 @@ class OwnLoopJob(Job):
 
     def plan_now(self, now: float) -> list[Effect]:
         """Judge the latest plan's failure, and then make a new plan, wait or halt."""
+        if self.ending is None and not self._read_retries.is_due(now):
+            return []
         steps = self.quiescence.answers.committed.values()
-        entries = self.close_attempt(max((self.commits.newest, *steps)) + 1)
+        entries = self._close_attempt(max((self.commits.newest, *steps)) + 1)
         return entries + self._plan_or_wait(now)
 
     def _plan_or_wait(self, now: float) -> list[Effect]:
@@ -348,6 +455,7 @@ class OwnLoopJob(Job):
         self._unsound = ()
         if plan.rolls_back:
             self.skipped.discard_steps(plan.resume_step)
+        attempts.begin()
         return self._publish(plan, now)
 
     def _reported(self, plan: Plan) -> int:
@@ -396,7 +504,7 @@ class OwnLoopJob(Job):
         if is_late:
             self._drain_waits_until = math.inf
         situation = self.situation(now).with_asked()
-        nodes = self.placed_nodes(situation.leaving)
+        nodes = placed_nodes(self, situation.leaving)
         needed = self.planner.still_needed(situation, plan) if nodes else None
         if needed is None:
             self._drain_waits_until = math.inf
@@ -507,7 +615,12 @@ class OwnLoopJob(Job):
             # A job that was already ending keeps its deadline.
             deadline = math.inf if self.ending is None else self.ending.deadline
             self.begin_ending("completed", reason, self.shape.steps - 2, deadline)
-        return self.end_if_saved(now)
+        result = self.end_if_saved(now)
+        # A new leader, whose event arrives before the job runs, waits for the next report.
+        is_running = self.phases.current is Phase.RUNNING
+        if result or not is_running or self.phases.at_event is Phase.QUIESCING:
+            return result
+        return self._halt_if_diverged(now)
 
     def end_if_saved(self, now: float) -> list[Effect]:
         """Complete a shutdown once the final checkpoint is saved or cannot be saved."""

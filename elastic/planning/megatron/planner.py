@@ -272,10 +272,12 @@ def is_better(plan: Plan, other: Plan) -> bool:
 
 
 def _as_allowed(shape: JobShape, situation: Situation) -> JobShape:
-    if not (why := situation.fewer_refused):
-        return shape
-    rules = replace(rules_of(shape), fewest_replicas=shape.replicas, why_not_fewer=why)
-    return replace(shape, megatron=rules)
+    if situation.keeps_microbatch_group:
+        shape = shape.with_megatron(keeps_microbatch_group=True)
+    fewest, why = situation.fewest_replicas, situation.why_not_fewer
+    if fewest > rules_of(shape).fewest_replicas:
+        shape = shape.with_megatron(fewest_replicas=fewest, why_not_fewer=why)
+    return shape
 
 
 def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:

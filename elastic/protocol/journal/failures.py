@@ -4,7 +4,9 @@ from collections.abc import Mapping, Sequence
 
 from msgspec import UNSET, Struct, UnsetType
 
+from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.health.formatting import duration
 
 
 class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
@@ -64,7 +66,7 @@ class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
 
 class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_failed"):
     """A plan failed with an error that software can cause. If the error repeats, the job tries
-    other GPUs or another layout, or halts."""
+    other GPUs or another layout, waits, or halts."""
 
     identified_by = ("generation",)
 
@@ -73,7 +75,8 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     step: int
     """The first step that was not committed. On Megatron's loop, the ranks may be in the next."""
     kind: str
-    """`memory`, `assert` (a device-side assert), `crash`, `hang` or `connection`."""
+    """`memory`, `assert` (a device-side assert), `crash`, `hang` or `connection`. On Megatron's
+    loop also `exception`, `storage`, `mismatch` (of collectives) or `result` (a NaN)."""
     error: str
     """The error that came first, without those that it caused on other ranks."""
     member: str | None
@@ -83,7 +86,7 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     detected_at: float
     """The time at which the error was detected."""
     devices: Sequence[str]
-    """The GPUs that had this kind of error."""
+    """The GPUs that had this kind of error. Megatron's loop lists none if there are over 256."""
     gpus: int
     """The number of GPUs that the plan used."""
     missing_gpus: int
@@ -92,6 +95,32 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     """Whether the plan had reduced-TP replicas on Megatron's loop."""
     microbatch_group: int = 0
     """The plan's microbatch group in an interleaved pipeline, or 0 for the script's own."""
+
+
+class RetryEntry(JournalEntry, frozen=True, kw_only=True, tag="retry"):
+    """A job on Megatron's loop keeps failing, and retries after a pause or without a suspect."""
+
+    generation: int
+    """The generation number of the plan that failed."""
+    reason: str
+    """The error, and how often it came."""
+    without: str | None
+    """What the next plan does without, or null."""
+    seconds: float
+    """The length of the pause, or 0."""
+
+    def __str__(self) -> str:
+        if self.without:
+            return f"The job does without {self.without} for now: {self.reason}"
+        return f"The job tries again in {duration(self.seconds)}: {self.reason}"
+
+
+class BansEntry(JournalEntry, frozen=True, kw_only=True, tag="bans"):
+    """The things that a job on Megatron's loop does without have changed. A new leader repeats
+    the entry."""
+
+    bans: Sequence[Ban]
+    """All bans that are now in force."""
 
 
 class WorkerStack(Struct, frozen=True, kw_only=True):

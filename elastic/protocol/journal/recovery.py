@@ -218,10 +218,12 @@ class InPlaceFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="in_place_
     reason: str
     """The first sign of the failure."""
     restarts_seconds: float
-    """The time for which later recoveries use new processes too, or 0."""
+    """Always 0, except in journals of version 0.5, which counted time instead of `recoveries`."""
+    recoveries: int = 1
+    """The number of recoveries that use new processes, including this one."""
 
     def __str__(self) -> str:
-        how_long = f" for {duration(self.restarts_seconds)}" if self.restarts_seconds else ""
+        how_long = f" for {self.recoveries} recoveries" if self.recoveries > 1 else ""
         return f"the recovery in place failed, so ranks get new processes{how_long}: {self.reason}"
 
 

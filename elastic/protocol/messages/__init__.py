@@ -17,6 +17,7 @@ would take up most of their bytes.
 
 from __future__ import annotations
 
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages.agent_reports import (
     AgentRecord,
     ComponentFault,
@@ -228,6 +229,7 @@ Order = (
     | CheckUpdate
     | WarmSpares
     | ScaleState
+    | FailureRecord
     | Stop
 )
 """The messages that the controller writes."""

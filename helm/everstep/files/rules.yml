@@ -225,6 +225,30 @@ groups:
       summary: The level of protection of {{ $labels.job }} has dropped
       description: The next failure will cost more. Run `everstep status` to see the reason and the remedy.
       runbook_url: docs/runbook.md#everstepprotectionlowered
+  - alert: EverstepKeepsFailing
+    expr: "max by (cluster, namespace, job) (last_over_time(everstep_retrying{}[1m])) == 1\n  unless (max\
+      \ by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 10m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} keeps failing with the same error'
+      description: The job retries, and halts if the error lasts. Run `everstep status` to see the error.
+      runbook_url: docs/runbook.md#everstepkeepsfailing
+  - alert: EverstepSuspectGpusTrain
+    expr: "max by (cluster, namespace, job, gpus) (everstep_suspect_gpus_in_use{}) > 0\n  unless on (cluster,\
+      \ namespace, job) (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 2m
+    labels:
+      severity: warning
+    annotations:
+      summary: '{{ $labels.job }} trains on suspect GPUs: {{ $labels.gpus }}'
+      description: They keep failing or computing wrong results, but the job cannot do without them.
+      runbook_url: docs/runbook.md#everstepsuspectgpustrain
   - alert: EverstepOneSnapshotCopy
     expr: "max by (cluster, namespace, job) (last_over_time(everstep_snapshot_copies{}[1m])) == 1\n  and\
       \ max by (cluster, namespace, job) (max_over_time(everstep_snapshot_copies{}[1d])) > 1\n  unless\

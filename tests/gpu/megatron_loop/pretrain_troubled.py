@@ -3,6 +3,8 @@
 - drift: the logits depend on a buffer, an extra state and an amax history, which each forward pass
   changes. The optimizer keeps a number and a list of matrices for each parameter.
 - raise: the loss function raises in iteration 4.
+- outage: the first two attempts at iteration 3 have an I/O error.
+- hiccup: the same with a KeyError.
 - assert: rank 0 has a device-side assert in iteration 4.
 - memory: a single replica runs out of memory, and a logger's thread raises with two.
 - nan: the update of iteration 4 leaves a NaN in a master weight of rank 1, the first time.
@@ -76,6 +78,10 @@ def forward(model, *given, **named):
         look_up_the_label()
     if (TROUBLE, get_train_state().iteration, torch.distributed.get_rank()) == ("assert", 3, 0):
         raise RuntimeError("CUDA error: device-side assert triggered")
+    is_early_attempt = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")) < 2
+    if TROUBLE in ("outage", "hiccup") and is_early_attempt and get_train_state().iteration == 2:
+        await_snapshots()
+        raise OSError(5, "Input/output error") if TROUBLE == "outage" else KeyError("hiccup")
     if TROUBLE == "memory":
         if torch.distributed.get_world_size() == 1:
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.50 GiB.")

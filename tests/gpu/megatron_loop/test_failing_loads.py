@@ -79,7 +79,7 @@ def test_a_load_that_keeps_failing_halts_the_job_and_loses_nothing(tmp_path):
     before = losses(run("--exit-interval 4"))
     patches = [partial(fail_reads, 0, 4, once=False)]
     job = run(patches=patches, settings=["checkpoint.timeout_seconds=1"])
-    assert job.run.exit_code == ExitCode.HALTED and "could not be read for" in job.run.output
+    assert job.run.exit_code == ExitCode.HALTED and "the job has tried for" in job.run.output
     job = run("--num-layers 6")
     assert job.run.exit_code == ExitCode.HALTED and job.entries("script_error"), job.run.output
     assert (losses(job), iterations(saved), latest_iteration(saved)) == (before, [2, 4], 4)

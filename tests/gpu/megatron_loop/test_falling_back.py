@@ -109,6 +109,6 @@ def test_after_two_failed_attempts_the_job_uses_new_processes(stock, tmp_path):
     check_in_place(job, stock(*flags, ranks=2, transformer_engine=True), kept=[1, 0, 1, 0, 0])
     crash, hang = job.entries("in_place_failed")
     assert "device-side assert" in crash["reason"] and "start was stuck" in hang["reason"]
-    assert (crash["restarts_seconds"], hang["restarts_seconds"]) == (0, 24 * 3600)
+    assert (crash["recoveries"], hang["recoveries"]) == (1, 4)
     assert [failure["device"] for failure in job.entries("failure")] == ["node0/1"] * 3
     assert not job.entries("attempt_failed") + job.entries("taken_back")

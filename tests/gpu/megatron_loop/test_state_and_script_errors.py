@@ -11,6 +11,7 @@ from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
 SAVES_THAT_STEP = "--save saved --save-interval 4"
+ALL_REPLICAS = "parallel.min_replicas=2"
 OPTIONS = {"script": Path(__file__).with_name("pretrain_troubled.py"), "transformer_engine": True}
 
 
@@ -54,6 +55,23 @@ def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeyp
     assert not job.entries("failure") and not job.entries("quarantined")
     assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
     assert [line["step"] for line in job.run.steps] == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("trouble", "option"),
+    [("outage", ""), pytest.param("hiccup", "--max-restarts 2", marks=pytest.mark.chaos)],
+)
+def test_an_error_that_passes_is_waited_out_with_the_state_on_disk(
+    stock, tmp_path, monkeypatch, trouble, option
+):
+    monkeypatch.setenv("TROUBLE", trouble)
+    saves, options = "--save saved --save-interval 100", f"--loop megatron {option}"
+    job = run_job(
+        tmp_path, SMALL, TUNED, saves, options=options, settings=[ALL_REPLICAS], **OPTIONS
+    )
+    check_same_bits(job, stock(SMALL, TUNED, ranks=2, transformer_engine=True))
+    assert [entry["step"] for entry in job.entries("snapshot_written")] == [1]
+    assert "The job tries again in 2 s" in job.run.output
 
 
 @pytest.mark.chaos

@@ -4,7 +4,8 @@
 only together with the memory of full replicas. This module adds the following checks:
 
 - Every sample of a step is computed once.
-- Guests are rejected only for a reason, and then permanently. The journal says so once.
+- Guests are banned only for a reason, and do not run while they are. A rank's refusal outlasts the
+  run, and the journal has it once.
 - If only guests fail, no committed step is lost and the job completes.
 - Guests then become full replicas again when their devices have returned.
 """
@@ -18,6 +19,8 @@ from sim_process import Process
 from sim_store import SimChange
 
 from everstep.elastic.controller.events import Finish
+from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.bans import Ban, Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import QuarantinedEntry, QuarantineOverEntry
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry
@@ -40,8 +43,8 @@ class GuestOracle(MegatronOracle):
         super().__init__(world)
         self._ready: dict[int, int] = {}
         self._quarantined: set[str] = set()
-        self._refused_by: set[str] = set()
-        self._is_refused = False
+        self._is_refused = self._is_banned = False
+        self._banned_gpus: list[Ban] = []
         self._steps_with_all = 0
 
     def observe(self, process: Process, change: SimChange, before: Any) -> None:
@@ -50,9 +53,11 @@ class GuestOracle(MegatronOracle):
             self._ready[record.node] = len(record.ready)
         elif isinstance(before, AgentRecord):
             self._ready[before.node] = 0
+        elif isinstance(record, FailureRecord):
+            self._is_banned = any(ban.subject is Subject.REDUCED_TP for ban in record.bans)
+            self._banned_gpus = [ban for ban in record.bans if ban.devices]
 
     def noted(self, process: Process, note: JournalEntry) -> None:
-        is_known = bool(self._entries("guests_refused")) and not self._disk.has_failed
         super().noted(process, note)
         if isinstance(note, QuarantinedEntry):
             self._quarantined.add(note.device)
@@ -60,10 +65,10 @@ class GuestOracle(MegatronOracle):
             self._quarantined.discard(note.device)
         elif isinstance(note, GuestsRefusedEntry) and process.name == self._leader:
             reason = note.reason
-            self._clock.check(not is_known, "guests are refused twice: %s", reason)
+            self._clock.check(not self._is_refused, "guests are refused twice: %s", reason)
             has_cause = self._world.has_refused or "guests" in reason
             self._clock.check(has_cause, "nobody refused guests: %s", reason)
-            self._is_refused |= not self._disk.has_failed
+            self._is_refused |= note.member is not None
 
     def _check_plan(self, plan: Plan) -> None:
         reported = self._reported_step
@@ -72,8 +77,8 @@ class GuestOracle(MegatronOracle):
         rules = shape.megatron
         if self._world.only_guests_fail:
             check(plan.resume_step > reported, "a guest's failure costs step %d", reported)
-        self._is_refused |= bool(plan.snapshots.why_no_guests) and not plan.snapshots.saves_first
-        check(not plan.guests or not self._is_refused, "guests run, though they were refused")
+        may_run = not (self._is_refused or self._is_banned)
+        check(may_run or not plan.guests, "guests run, though they were refused")
         check(not plan.guests or not plan.snapshots.saves_first, "guests run in a last save")
         for guest in plan.guests:
             (degree,) = {plan.layout.replica(each).degree for each in guest.replicas}
@@ -94,7 +99,9 @@ class GuestOracle(MegatronOracle):
 
     def step_begins(self, plan: Plan, step: int) -> None:
         """Rank 0 begins a step."""
-        has_all = sum(self._ready.values()) == len(self._world.devices) and not self._quarantined
+        has_all = sum(self._ready.values()) == len(self._world.devices)
+        has_all &= not self._quarantined
+        has_all &= all(ban.until < self._clock.now - 2.0 for ban in self._banned_gpus)
         is_due = has_all and bool(plan.guests) and self._announced == plan.generation
         self._steps_with_all = self._steps_with_all + 1 if is_due else 0
         if self._world.only_guests_fail and step < self._shape.steps - 1:

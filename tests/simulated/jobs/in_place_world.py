@@ -6,7 +6,8 @@ hold, and so do these:
 
 - A process runs only one command, and only a plan in place uses it again.
 - Trouble with a kept process never ends a worker, counts as an error, or costs a committed step.
-- After a failed attempt all ranks are new, and after two in a row they stay so, under any leader.
+- After a failed attempt all ranks are new, and after two in a row they stay so for four recoveries,
+  under any leader, unless an error that repeats in new processes explains those failures.
 """
 
 from __future__ import annotations
@@ -149,7 +150,8 @@ class AttemptsOracle:
         super().__init__(world)
         self._failed_by = {}
         """The newest plan that each leader knew when it journaled a failed attempt."""
-        self._in_a_row = 0
+        self._in_a_row = self._restarts = 0
+        self._errors = set()
 
     def observe(self, process, change, before):
         super().observe(process, change, before)
@@ -167,10 +169,13 @@ class AttemptsOracle:
         seen = self._world.seen
         if isinstance(note, InPlaceFailedEntry):
             self._failed_by[process.name] = max(self.plans)
-            seen.update(failed=1, given_up=note.restarts_seconds > 0)
+            seen.update(failed=1, given_up=note.recoveries > 1)
         elif isinstance(note, AttemptFailedEntry) and self._world.kept_flaw:
             is_attempt = self.plans[note.generation].is_in_place
             self._clock.check(not is_attempt, "a failed attempt counts toward a halt")
+            if note.kind in self._errors:
+                self._in_a_row = 0
+            self._errors.add(note.kind)
         elif isinstance(note, RanksKeptEntry):
             seen.update(ranks=note.ranks, kept=note.kept_ranks, spares=note.warm_spares)
 
@@ -181,7 +186,10 @@ class AttemptsOracle:
         if self._failed_by.get(self._leader) == before:
             check(not plan.is_in_place, "a failed attempt is followed by another")
             self._in_a_row += bool(self._world.kept_flaw)
-        check(self._in_a_row < 2 or not plan.is_in_place, "a third attempt follows two failed ones")
+            self._restarts = 0
+        may_stay = self._in_a_row < 2 or self._restarts >= 4
+        check(may_stay or not plan.is_in_place, "a third attempt follows two failed ones too soon")
+        self._restarts += not plan.is_in_place
 
     def ended(self, finished, seen):
         super().ended(finished, seen)

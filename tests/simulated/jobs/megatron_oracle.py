@@ -232,19 +232,18 @@ class MegatronOracle(Oracle):
     def commands(self, leader: Process, message: Order, seen: int) -> None:
         if leader.name != self._leader or not isinstance(message, Fence):
             return
-        member = message.member
-        if message.kind is FaultKind.PROCESS_EXIT:
-            is_true = member.device == self._world.script.broken_device
-            self._clock.check(is_true, "%s is blamed for an error of the script", member)
-            self._wrong.add(member)
-        elif not message.is_certain:
+        is_of_script = message.kind is FaultKind.PROCESS_EXIT
+        self._clock.check(
+            not is_of_script, "%s is blamed for an error of the script", message.member
+        )
+        if not message.is_certain:
             super().commands(leader, message, seen)
 
     def fenced(self, worker: Any) -> None:
         self._clock.check(
             worker.hung
             or worker.dead
-            or worker.was_stuck
+            or worker.has_hung_gpu
             or self._is_excused(worker)
             # It was held up, and its pause began late.
             or self._clock.now < worker.excused_until + worker.pause_seconds
@@ -290,8 +289,7 @@ class MegatronOracle(Oracle):
         is_lost |= "initial weights" in reason
         is_script = "the script failed" in reason and world.script.is_hopeless
         is_late = "were not ready" in reason
-        is_twice = "attempts to get past" in reason and world.injector.unexplained >= 2
-        return is_script or is_late or is_twice or (is_lost and self._owed() < 0)
+        return is_script or is_late or (is_lost and self._owed() < 0)
 
     def reads(self, run_dir: Path, finished: Finish) -> None:
         # A new leader need not make up for the lost entry about a step that it rolls back.
@@ -300,5 +298,6 @@ class MegatronOracle(Oracle):
         super().reads(run_dir, finished)
         if finished.outcome != "failed" and not self._disk.has_failed:
             entries = map(json.loads, (run_dir / "journal.jsonl").read_text().splitlines())
-            shown = [each["step"] for each in entries if each["event"] == "script_error"]
+            errors = (each for each in entries if each["event"] == "script_error")
+            shown = [(each["step"], each["error"].partition(":")[0]) for each in errors]
             self._clock.check(len(shown) == len(set(shown)), "an error is shown twice: %s", shown)

@@ -183,8 +183,6 @@ class MegatronInjector(FaultInjector):
         # Every fault draws a rank, so those on clocks must come up even if they set nothing.
         super().__init__(world, sets_clocks=True)
         self._sets_clocks = sets_clocks
-        self.unexplained = 0
-        """The number of hangs and broken connections, which look like an error that repeats."""
         self._rng = Random(f"{world.clock.seed} megatron strikes")
         self._faults += new_megatron_faults(self._rng, world.shape.steps)
 
@@ -195,7 +193,6 @@ class MegatronInjector(FaultInjector):
         world, clock, rng = self._world, self._clock, self._rng
         ranks = [w.rank for w in world.workers() if w.rank and not w.dead and not w.rank.is_idle]
         rank = rng.choice(ranks) if ranks else None
-        self.unexplained += fault.kind in (Kind.CUT, Kind.LOSE, Kind.PARTITION)
         match fault.kind:
             case Kind.CLOCK if not self._sets_clocks:
                 return

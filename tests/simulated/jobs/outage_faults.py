@@ -32,8 +32,6 @@ class OutageInjector:
 
     def __init__(self, world: OutageWorld) -> None:
         self.last_fault_at = 0.0
-        self.unexplained = 0
-        """The number of hangs and broken connections, which look like an error that repeats."""
         self._world, self._clock, self._rng = world, world.clock, world.rng
         self._seen: Counter[str] = Counter()
         self._due: list[tuple[str, int, Callable[[], None]]] = []
@@ -185,13 +183,11 @@ class OutageInjector:
     def _break_connection(self) -> None:
         for worker in self._busy_worker():
             self._clock.log("a connection of %s breaks", worker.member)
-            self.unexplained += 1
             worker.rank.task.advance(worker.rank.task.token, error=ConnectionError("it was reset"))
 
     def _hang_gpu(self) -> None:
         for worker in self._busy_worker():
             self._clock.log("the GPU of %s hangs", worker.member)
-            self.unexplained += 1
             worker.rank.get_stuck()
 
     def _lose_node(self) -> None:

@@ -108,8 +108,7 @@ class OutageOracle(MegatronOracle):
         elif end.outcome == "halted":
             is_short = "the job needs" in end.reason or "were not ready" in end.reason
             is_storage = "be read" in end.reason and bool(world.save.outages)
-            is_twice = "attempts to get past" in end.reason and world.injector.unexplained >= 2
             is_layout = world.script.trouble == "layout" and "OutOfMemory" in end.reason
             check(is_short or not is_layout, "the job halts although it fits on all GPUs: %s", how)
-            check(is_short or is_storage or is_twice or world.script.explains(end.reason), how)
+            check(is_short or is_storage or world.script.explains(end.reason), how)
         return end.outcome

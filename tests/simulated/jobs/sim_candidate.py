@@ -8,9 +8,12 @@ to agents, and an observer between each controller and its term, for the oracle.
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from clock import Clock
 from msgspec import structs
 from sim_clocks import SimClocks
 from sim_location import SimKeeper
@@ -18,6 +21,7 @@ from sim_loop import SimLoop
 from sim_process import Process
 from store_port import JOB, StorePort
 
+from everstep.elastic.checkpoint.retries import StorageUnreadable
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import (
@@ -65,6 +69,8 @@ class SimCandidate:
         self.name = name
         self.shape = world.shape
         self.known = 0
+        self.raises_until = 0.0
+        """The time until which its controllers raise now and then."""
         self.clocks = SimClocks(world.clock, name)
         self.process = Process(world.clock, name)
         self.process.dead = True
@@ -94,7 +100,8 @@ class SimCandidate:
 
     async def _run(self) -> None:
         store = StorePort(self.world.store, self.process)
-        self._candidate = Candidate(
+        self._candidate = _Strict(
+            self.world.clock,
             store,
             JOB,
             self.process.name,
@@ -105,6 +112,7 @@ class SimCandidate:
             agent_refuses=self._agent_refuses,
             checkpoints=self._keeper(),
             save=self.world.save,
+            open_journal=lambda: self._open_recorder(SimpleNamespace(plans={})),
         )
         self.world.finish(await self._candidate.run(), self.known)
 
@@ -152,6 +160,24 @@ class SimCandidate:
         await gone.wait()
 
 
+class PlantedError(RuntimeError):
+    """A bug in the controller that the job must survive."""
+
+
+class _Strict(Candidate):
+    """A candidate whose real bugs end the run, although the product would survive them."""
+
+    def __init__(self, clock: Clock, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._sim_clock = clock
+
+    async def _after_error(self, error: Exception, *arguments: Any) -> Any:
+        if not isinstance(error, PlantedError | StorageUnreadable):
+            self._sim_clock.log("%s", "".join(traceback.format_exception(error))[-3000:])
+            self._sim_clock.fail(error)
+        return await super()._after_error(error, *arguments)
+
+
 class _Observed(Controller):
     """A controller of `host`; the oracle sees what it decides, the fault injector its phases."""
 
@@ -172,6 +198,9 @@ class _Observed(Controller):
         if isinstance(event, Failed | NodeLost | AgentGone):
             clock.log("%s learns of %s", self._process.name, event)
         effects = super().handle(event, now)
+        if clock.now < self._host.raises_until and clock.rng.random() < (0.5 if effects else 0.1):
+            # The controller has changed its state, but nothing is done about it.
+            raise PlantedError(f"it cannot handle {type(event).__name__}")
         clock.check(self.generation >= generation, "the generation went back")
         if self.phase is not phase:
             self._host.world.entered(self.phase)

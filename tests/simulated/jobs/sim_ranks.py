@@ -92,7 +92,7 @@ class SimSupervisor:
         self.rank: SimRank | None = None
         self.save_request: SaveRequested | None = None
         self.excused_until = self.waited_until = 0.0
-        self.was_stuck = False
+        self.has_hung_gpu = False
         may_stay = not world.shape.megatron.why_new_processes
         self._restarts = restarts.Restarts(member, world.limits, may_stay=may_stay)
         self.pause_seconds = self._restarts.pause_seconds
@@ -284,7 +284,7 @@ class SimRank:
 
     def get_stuck(self) -> None:
         """Its GPU hangs, which looks like a wait for others."""
-        self.is_stuck = self._worker.was_stuck = True
+        self.is_stuck = self._worker.has_hung_gpu = True
         self.waits_since = self._clock.now
         self.task.cancel()
 

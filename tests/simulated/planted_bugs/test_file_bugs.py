@@ -26,8 +26,8 @@ def test_a_torn_line_that_is_taken_for_the_end_of_the_world_is_found(
             yield from enumerate(map(decoder.decode, path.open("rb")), 1)
 
     monkeypatch.setattr("everstep.elastic.run_files.journal.read_lines", strict)
-    # Nobody leads any more, and everybody waits for a leader.
-    assert first_violation()[0] == "stuck"
+    # Every new leader raises.
+    assert first_violation()[0].startswith("DecodeError")
 
 
 def test_a_write_whose_result_nobody_looks_at_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

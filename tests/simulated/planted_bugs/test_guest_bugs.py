@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from violations import first_violation
 
 from everstep.elastic.controller.megatron import job as megatron_job
-from everstep.elastic.controller.megatron.guest_refusal import GuestRefusal
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.planning.planner import Planner
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.plan import Plan
 
 
@@ -40,5 +41,10 @@ def test_a_guest_that_never_grows_back_is_found(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_new_leader_that_forgets_a_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GuestRefusal, "recall", lambda *_: [])
+    start = FailurePolicy.__init__
+
+    def without_record(policy, job, record, findings):
+        start(policy, job, FailureRecord(), findings)
+
+    monkeypatch.setattr(FailurePolicy, "__init__", without_record)
     assert "refused" in first_violation(5, world=GuestWorld)[0]

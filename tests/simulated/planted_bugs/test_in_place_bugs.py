@@ -5,9 +5,9 @@ from in_place_world import InPlaceUpdateWorld, LosingWorld
 from violations import first_violation
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.megatron import in_place
-from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.job import MegatronJob
+from everstep.elastic.controller.megatron.policy import table
+from everstep.elastic.controller.megatron.policy.evidence import Evidence
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.restarts import Restarts
 
@@ -20,9 +20,9 @@ BUGS = {
     ),
     "a crash ends the worker": ((Restarts, "is_failure", lambda *_: True), "crashes", "dies with"),
     "errors are passed on": ((restarts, "_error_in", lambda _: ""), "finds NaN", "is the job's"),
-    "a hang blames its GPU": ((MegatronJob, "_falls_back", False), "hangs", "is blamed"),
-    "an attempt counts": ((InPlace, "is_attempt", False), "disconnects", "toward a halt"),
-    "attempts never end": ((in_place, "RESTARTS_SECONDS", 0.0), "raises", "a third attempt"),
+    "a hang blames its GPU": ((Evidence, "is_in_place", False), "hangs", "is blamed"),
+    "an attempt counts": ((Evidence, "is_in_place", False), "disconnects", "toward a halt"),
+    "attempts never end": ((table, "GROWTH", 1), "raises", "a third attempt"),
 }
 
 

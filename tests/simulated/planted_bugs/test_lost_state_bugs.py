@@ -12,13 +12,14 @@ from violations import first_violation
 
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.snapshot_keeper import SnapshotKeeper
-from everstep.elastic.controller.attempts import Attempts
-from everstep.elastic.controller.megatron.repeated_failures import RepeatedFailures
+from everstep.elastic.controller.checkpointing import refuse_checkpoint
+from everstep.elastic.controller.megatron.policy import restrictions
+from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.history import History
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.quiescence import Quiescence
-from everstep.elastic.controller.refused_checkpoints import refuse_checkpoint
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.leader.term import Term
@@ -140,18 +141,18 @@ def test_a_snapshot_write_that_is_not_retried_is_found(monkeypatch):
 
 
 def test_forgetting_the_layout_that_ran_out_of_memory_is_found(monkeypatch):
-    monkeypatch.setattr(RepeatedFailures, "require_memory", lambda _: None)
+    monkeypatch.setattr(restrictions, "_without_features", lambda situation, *_: situation)
     assert "fails a third time for the same reason" in violation()
 
 
 def test_a_crash_that_is_retried_for_ever_is_found(monkeypatch):
-    monkeypatch.setattr(Attempts, "is_hopeless", lambda *_: False)
+    monkeypatch.setattr(History, "keeps_failing", False)
     assert "fails a third time for the same reason" in violation()
 
 
 def test_a_gpu_that_is_blamed_for_the_script_is_found(monkeypatch):
-    monkeypatch.setattr(Attempts, "is_excused", lambda *_: False)
-    monkeypatch.setattr(Attempts, "close", lambda *_: [])
+    monkeypatch.setattr(Evidence, "is_excused", lambda *_: False)
+    monkeypatch.setattr(History, "alike", [])
     # A quarantine takes three crashes, and the third would be found first.
     monkeypatch.setattr(CrashingScript, "reported", lambda *_: None)
     assert "is quarantined for an error of the script" in violation_with(

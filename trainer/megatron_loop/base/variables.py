@@ -65,7 +65,7 @@ def set_variables(assignment: Assignment, local_rank: int) -> None:
         address=store_address(assignment, store_key(assignment)),
         job=assignment.config.job,
         restarts=assignment.plan.generation - 1,
-        most_restarts=assignment.spec.health.max_recoveries,
+        most_restarts=assignment.spec.health.max_restarts or assignment.spec.health.max_recoveries,
     )
     os.environ.update(variables)
 

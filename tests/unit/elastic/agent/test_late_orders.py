@@ -14,6 +14,7 @@ from everstep.elastic.agent.machine import AgentMachine
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol import messages as m
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
@@ -45,7 +46,13 @@ def story():
         plan = replace(PLAN, generation=number)
         yield publication(plans, plan)
         plans[number] = plan
-        yield from (m.WholePlan(plan), m.ScaleState(), m.LeaderAlive(), m.Leave(0, 0))
+        yield from (
+            m.WholePlan(plan),
+            m.ScaleState(),
+            FailureRecord(),
+            m.LeaderAlive(),
+            m.Leave(0, 0),
+        )
         yield m.WarmSpares(number, WORKERS, 10.0)
         yield CheckUpdate(FIRST, UpdateRequested(str(number)), None)
         yield ProfileRequested(number, number, (0,), 0, 1)

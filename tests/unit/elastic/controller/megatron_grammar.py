@@ -31,7 +31,10 @@ from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import BansEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -50,7 +53,6 @@ from everstep.elastic.protocol.messages import (
     ScaleRequested,
     ScaleState,
     ScriptRaised,
-    SnapshotWritten,
     Stop,
     StopRequested,
     WarmedUp,
@@ -105,7 +107,7 @@ def _stage(
         shape = shape.with_megatron(only_restarts=True, fewest_replicas=replicas)
     elif in_place:
         shape = shape.with_megatron(why_new_processes="")
-    saves = NO_SAVES if only_restarts else SAVES
+    saves = NO_SAVES.model_copy(update=CHECKPOINT) if only_restarts else SAVES
     return MegatronStage(shape, spares, saves, runs=False, limits=limits)
 
 
@@ -282,10 +284,8 @@ def _warm_up(stage: MegatronStage) -> None:
 
 
 def _write_snapshot(stage: MegatronStage, problem: str = "") -> None:
-    order = _latest(stage, WriteSnapshot)
-    for node in sorted(set(order.writers)):
-        stage.report(node, SnapshotWritten(node, order.snapshot, problem))
-    stage.handle(Tick())
+    _latest(stage, WriteSnapshot)
+    stage.write_snapshot(problem)
 
 
 # Users.
@@ -454,11 +454,19 @@ def _entry_text(entry: JournalEntry) -> str:
     return note_text(entry.event, {it: fields[it] for it in names if fields[it] or it == "step"})
 
 
+def _ban_text(ban: Ban) -> str:
+    until = f" until {ban.until:g}" if ban.until else ""
+    recoveries = f" for {ban.recoveries} more" if ban.recoveries else ""
+    return f"{ban.what} ({ban.source}){until}{recoveries}{', in use' if ban.is_in_use else ''}"
+
+
 def effect_text(stage: MegatronStage, effect: Effect) -> str | None:
     match effect:
         case PlanEntry():
             plan = stage.controller.plans[effect.generation]
             return f"send {_plan_text(plan)}: {ROUTINE_REASONS.sub('', effect.reason)}"
+        case BansEntry():
+            return f"note bans: {'; '.join(map(_ban_text, effect.bans)) or 'none'}"
         case JournalEntry():
             return None if effect.event in SILENT_EVENTS else _entry_text(effect)
         case Send(Quiesce() as order):
@@ -479,7 +487,7 @@ def effect_text(stage: MegatronStage, effect: Effect) -> str | None:
             return f"send check update {request.id} to {member}"
         case Send(Adopt() | PlanChange() | WholePlan() | ScaleState() | Stop() | LeaderAlive()):
             return None
-        case FindSnapshots() | ForgetPlan():
+        case FindSnapshots() | ForgetPlan() | Send(FailureRecord()):
             return None
     return shared_text(effect)
 

@@ -6,12 +6,13 @@ from signal import SIGABRT, SIGKILL, SIGSEGV
 
 import pytest
 from builders import committed, job_shape, stall
-from megatron_stage import LIMITS, SAVES, MegatronStage
+from megatron_stage import LIMITS, SAVES, MegatronStage, shape_of
 from stage import Stage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     ConnectionLost,
     Failed,
@@ -65,7 +66,7 @@ def crash(stage, errors, fault=None):
         stage.now += 0.01
         stage.handle(failure(ranks[rank], error, stage.now, fault))
         stage.replace(ranks[rank])
-    stage.answer()
+    stage.answer_and_retry()
     if stage.plan.generation > before:
         stage.run()
 
@@ -88,14 +89,14 @@ def without_a_replica(stage):
 
 
 @pytest.mark.parametrize("error", [MEMORY, ASSERT])
-def test_a_software_error_halts_the_second_time_if_there_is_no_spare(start, error):
-    stage = start()
+def test_a_software_error_halts_the_second_time_if_the_job_needs_the_gpu(start, error):
+    stage = start(shape=shape_of(fewest_replicas=3))
     for _ in range(2):
         crash(stage, {2: error})
     assert error.rstrip(".") in saves_and_halts(stage)
 
 
-@pytest.mark.parametrize("error", [MEMORY, ASSERT, SIGABRT, SIGSEGV, Activity.COMPUTING])
+@pytest.mark.parametrize("error", [MEMORY, ASSERT, SIGABRT, SIGSEGV])
 def test_an_error_that_follows_its_rank_to_a_spare_halts(start, error):
     stage = start(spares=1)
     for device in GPU, GPU, SPARE:
@@ -121,20 +122,23 @@ def test_an_abort_is_named_by_the_exception_in_its_log(tmp_path):
 
 
 def test_the_agents_write_the_snapshot_if_the_error_also_prevents_the_save(start):
-    stage = start()
+    stage = start(shape=shape_of(fewest_replicas=3))
     for _ in range(3):
         crash(stage, {2: MEMORY})
     assert stage.sent(WriteSnapshot) and len(stage.entries("plan")) == 3
 
 
 @pytest.mark.parametrize("spares", [0, 1])
-def test_a_gpu_is_quarantined_once_its_step_succeeds_without_it(start, spares):
+@pytest.mark.parametrize("error", [SIGABRT, Activity.COMPUTING])
+def test_a_gpu_stays_banned_once_its_step_succeeds_without_it(start, spares, error):
     stage = start(spares=spares)
     for _ in range(2):
-        crash(stage, {2: SIGABRT})
-    assert GPU not in {rank.device for rank in stage.ranks} and not stage.entries("quarantined")
+        crash(stage, {2: error})
     stage.commit(6)
-    assert [entry["device"] for entry in stage.entries("quarantined")] == [str(GPU)]
+    stage.wait()
+    assert GPU not in {rank.device for rank in stage.ranks}
+    assert stage.controller.generation == stage.plan.generation
+    assert [ban.devices for ban in stage.sent(FailureRecord)[-1].bans] == [(str(GPU),)]
 
 
 def test_crashes_on_one_node_are_tried_without_that_node(start):
@@ -175,7 +179,7 @@ def test_unrelated_errors_in_one_step_are_recovered_from(start, attempts):
 @pytest.mark.parametrize(("error", "ranks"), [(MEMORY, 6), (SIGSEGV, 4)])
 def test_errors_in_different_steps_quarantine_unless_they_are_of_software(start, error, ranks):
     stage = start()
-    for step in 10, 20, 30:
+    for step in 20, 40, 60:
         stage.commit(step)
         crash(stage, {2: error})
     assert len(stage.ranks) == ranks and not stage.plan.snapshots.saves_first
@@ -224,17 +228,19 @@ def recover_from(stage, trouble):
         stage.wait()
     for node in range(3):
         stage.handle(NodeAlive(stage.controller.generation, node))
-    stage.answer()
+    stage.answer_and_retry()
 
 
 @pytest.mark.parametrize(
     ("trouble", "error"), [(lose_connection, "ncclInternalError"), (deadlock, "wait")]
 )
-def test_a_collective_that_fails_twice_in_one_step_halts(trouble, error):
+def test_a_collective_that_keeps_failing_halts_only_after_the_timeout_of_saves(trouble, error):
     stage = training()
-    for _ in range(2):
+    while not stage.plan.snapshots.saves_first:
+        began_at = stage.now
         recover_from(stage, trouble)
         stage.run()
+    assert SAVES.timeout_seconds < began_at < 2 * SAVES.timeout_seconds
     assert error in saves_and_halts(stage)
 
 

@@ -110,3 +110,8 @@ def test_abbreviations_of_the_torchrun_above_an_agent(above):
     environment = numbers | {"TORCHELASTIC_RUN_ID": "a", "MASTER_ADDR": "h"}
     found = of_torchrun(environment, parse(torchrun_words(commands), {})["options"])
     assert (found.is_elastic, found.devices, found.host) == (True, 1, "10.0.0.3")
+
+
+def test_max_restarts_becomes_a_setting_and_is_not_ignored(read):
+    _, theirs = read("--max_restarts 7 gpt.py")
+    assert theirs.overrides == ["health.max_restarts=7"] and not [*theirs.notes()]

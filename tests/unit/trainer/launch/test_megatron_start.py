@@ -319,8 +319,8 @@ def test_an_unreadable_checkpoint_is_retried_with_backoff_until_the_job_halts(jo
         stage.answer()
         while stage.plan is plan and stage.finish is None:
             stage.wait(1.0)
-    assert [at - failed_at[0] for at in failed_at] == [0, 1, 3, 7, 15, 30]
-    assert "could not be read for 30 s" in stage.finish.reason
+    assert failed_at[-2] - failed_at[0] >= 30 > len(failed_at)
+    assert "could not be read: EIO" in stage.finish.reason
     assert job.controlled().plan.resume_step == 20
 
 

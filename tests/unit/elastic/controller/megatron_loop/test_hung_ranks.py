@@ -56,7 +56,7 @@ def test_the_only_rank_that_cannot_leave_fails_before_the_next_plan(stage):
     stage.handle(failed(hung, stage.now, hang=True))
     stage.replace(hung)
     leave(stage)
-    assert stage.plan.is_in_place and not stage.plan.snapshots.failed_in_place
+    assert stage.plan.is_in_place and not stage.entries("in_place_failed")
 
 
 @pytest.mark.parametrize(

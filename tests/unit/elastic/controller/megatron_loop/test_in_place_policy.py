@@ -6,7 +6,6 @@ import pytest
 from builders import failed
 from megatron_stage import LIMITS, MegatronStage, shape_of
 
-from everstep.elastic.controller.megatron.in_place import RESTARTS_SECONDS
 from everstep.elastic.protocol.messages import (
     CommunicatorCounts,
     ConnectionLost,
@@ -85,18 +84,19 @@ def fail_attempt(stage, how=raises):
 
 @with_any_leader
 @pytest.mark.parametrize("how", [raises, disconnects, falls_silent])
-def test_two_failed_attempts_blame_nothing_and_mean_new_processes_for_a_day(successors, how):
+def test_two_failed_attempts_blame_nothing_and_mean_new_processes_for_four_recoveries(
+    successors, how
+):
     stage = training(successors=successors)
     fail_attempt(stage, how)
     fail_attempt(stage, how)
-    seconds = [entry["restarts_seconds"] for entry in stage.entries("in_place_failed")]
-    assert seconds == [0, RESTARTS_SECONDS]
+    assert [entry["recoveries"] for entry in stage.entries("in_place_failed")] == [1, 4]
     assert not stage.entries("attempt_failed") + stage.entries("quarantined")
-    assert not recover(stage)
-    train(stage)
-    stage.now += RESTARTS_SECONDS
+    for _ in range(3):
+        assert not recover(stage)
+        train(stage)
     fail_attempt(stage, how)
-    assert recover(stage)
+    assert stage.entries("in_place_failed")[-1]["recoveries"] == 16
 
 
 @with_any_leader
@@ -130,7 +130,7 @@ def test_one_stuck_abort_is_replaced_alone_but_not_in_every_recovery(successors)
         found.append(stage.plan.is_in_place)
         train(stage)
     assert found == [True, False]
-    assert stage.entries("in_place_failed")[0]["restarts_seconds"] == RESTARTS_SECONDS
+    assert stage.entries("in_place_failed")[0]["recoveries"] == 4
 
 
 @pytest.mark.parametrize("error", ["device-side assert triggered", "an illegal memory access"])
@@ -152,7 +152,7 @@ def test_an_attempt_fails_if_every_abort_is_stuck():
     stage.kill(GPU)
     stage.processes = dict.fromkeys(stage.ranks, (Origin.NEW, "its abort is stuck"))
     stage.answer()
-    assert (stage.plan.is_in_place, stage.plan.snapshots.failed_in_place) == (False, 1)
+    assert not stage.plan.is_in_place
 
 
 @with_any_leader

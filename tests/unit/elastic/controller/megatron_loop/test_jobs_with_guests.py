@@ -173,7 +173,7 @@ def test_a_refusal_of_an_earlier_start_does_not_count():
     assert stage.plan.snapshots.why_no_guests == ""
 
 
-def test_an_error_that_repeats_with_guests_is_tried_without_them_before_the_job_halts(start):
+def test_an_error_that_repeats_with_guests_is_tried_without_them_and_then_with_all_gpus(start):
     stage = with_guest(start())
     for _ in range(2):
         assert stage.plan.guests
@@ -182,7 +182,7 @@ def test_an_error_that_repeats_with_guests_is_tried_without_them_before_the_job_
     assert not stage.plan.guests and not stage.plan.snapshots.saves_first
     assert "bad sample" in stage.plan.snapshots.why_no_guests
     stage.raises(5, 0, 1)
-    assert stage.plan.snapshots.saves_first
+    assert "bad sample" in stage.entries("waiting_for_devices")[0]["reason"]
 
 
 def test_a_crash_that_repeats_with_guests_is_tried_without_them():
@@ -194,7 +194,7 @@ def test_a_crash_that_repeats_with_guests_is_tried_without_them():
         failure = replace(crash.failure, crash=error, severity=Severity.TRANSIENT)
         stage.handle(structs.replace(crash, failure=failure))
         stage.replace(member)
-        stage.answer()
+        stage.answer_and_retry()
     assert not stage.plan.guests and not stage.plan.snapshots.saves_first
     assert "misaligned address" in stage.plan.snapshots.why_no_guests
 

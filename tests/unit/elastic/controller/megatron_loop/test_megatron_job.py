@@ -13,6 +13,7 @@ from everstep.elastic.controller.events import CleanCheckpoints
 from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.saves import NO_SAVES
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
@@ -470,16 +471,16 @@ def test_a_halt_after_too_many_recoveries_saves_first():
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "halted"
-    assert "recoveries in a row without a committed step" in stage.finish.reason
+    assert "6 attempts committed no step" in stage.finish.reason
     assert len(stage.entries("halt")) == 1
 
 
 # Errors of the script.
 
 
-@pytest.mark.parametrize("ranks", [(2,), (0, 1, 2, 3, 4, 5)], ids=["no spare", "all ranks"])
+@pytest.mark.parametrize("ranks", [(2,), (0, 1, 2, 3, 4, 5)], ids=["a needed GPU", "all ranks"])
 def test_an_error_that_repeats_halts_the_job_after_a_save_and_blames_nobody(start, ranks):
-    stage = start(spares=len(ranks) // 2)
+    stage = start(spares=3) if len(ranks) > 1 else start(RIGID)
     stage.commit(4)
     stage.raises(6, *ranks)
     assert (stage.plan.resume_step, stage.plan.snapshots.saves_first) == (5, False)
@@ -499,7 +500,7 @@ def test_the_agents_write_the_snapshot_if_the_script_cannot_even_save(start):
     stage = start()
     stage.commit(4)
     for _ in range(3):
-        stage.raises(5, 0, 1)
+        stage.raises(5, *range(6))
     write(stage)
     assert stage.finish.outcome == "halted"
     assert [each["step"] for each in stage.entries("snapshot_written")] == [4]
@@ -507,7 +508,7 @@ def test_the_agents_write_the_snapshot_if_the_script_cannot_even_save(start):
 
 @pytest.mark.parametrize("step", [6, 0], ids=["in a step", "in the restart"])
 @pytest.mark.parametrize("follows_the_rank", [False, True])
-def test_a_device_is_blamed_only_if_the_error_stays_behind(follows_the_rank, step):
+def test_a_gpu_stays_banned_only_if_the_error_stays_behind(follows_the_rank, step):
     stage = MegatronStage(spares=1)
     stage.commit(4)
     for _ in range(2):
@@ -519,14 +520,15 @@ def test_a_device_is_blamed_only_if_the_error_stays_behind(follows_the_rank, ste
     else:
         stage.commit(6)
     assert stage.plan.snapshots.saves_first == follows_the_rank
-    assert [each.member.device for each in stage.sent(Fence)] == [GPU] * (not follows_the_rank)
+    banned = [ban.what for ban in stage.sent(FailureRecord)[-1].bans]
+    assert banned == ([] if follows_the_rank else [str(GPU)]) and not stage.sent(Fence)
 
 
 def test_an_error_before_anything_was_loaded_halts_the_second_time(start):
     stage = start(spares=1, runs=False)
-    stage.raises(0, 2)
+    stage.raises(0, *range(6))
     assert stage.finish is None
-    stage.raises(0, 2)
+    stage.raises(0, *range(6))
     assert (stage.finish.outcome, stage.plan.generation) == ("halted", 2)
 
 

@@ -39,7 +39,7 @@ def run_out_of_memory(stage):
     exited = ProcessExited(*member, 1, "", "OutOfMemoryError: CUDA out of memory")
     stage.handle(Failed(classify(exited, device_healthy=True, now=stage.now), None, None, None))
     stage.replace(member)
-    stage.answer()
+    stage.answer_and_retry()
 
 
 @pytest.mark.parametrize(("total", "group", "peak"), [(1400, 3, 1300), (1360, 0, 1000)])
@@ -82,7 +82,7 @@ def test_the_peak_of_a_larger_group_is_not_taken_for_that_of_the_healthy_job(sta
 def test_the_scripts_own_group_is_tried_before_the_size_is_given_up(stage):
     stage.commit(4)
     lose_a_gpu(stage)
-    for generation, group in (2, 3), (3, 0), (4, 0):
+    for generation, group in (2, 3), (3, 0):
         assert (stage.plan.generation, stage.plan.snapshots.microbatch_group) == (generation, group)
         assert len(stage.ranks) == 4 and not stage.plan.snapshots.saves_first
         run_out_of_memory(stage)

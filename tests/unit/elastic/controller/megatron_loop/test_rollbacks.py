@@ -192,7 +192,7 @@ def test_the_reruns_and_the_rollback_of_a_spike_keep_the_processes(start):
         stage.run()
     spike(stage)
     stage.answer()
-    assert stage.plan.is_in_place and stage.plan.snapshots.failed_in_place == 0
+    assert stage.plan.is_in_place and not stage.entries("in_place_failed")
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,14 @@
-"""The limits on the number of a job's recoveries. This module is pure."""
+"""The limits on the number of recoveries on everstep's loop. This module is pure."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from everstep.elastic.config.health import HealthConfig
 
+SIZE_ATTEMPTS = 2
+"""The number of plans at a new job size that may fail before their first step. A single failure may
+be bad luck."""
 NEVER = -2
 """A step number that differs from every last committed step."""
 
@@ -17,6 +22,12 @@ class Recoveries:
         self.fruitless = 0
         """The number of recoveries in a row without a committed step."""
         self._newest_at_announcement = -1
+        self._failed_at_size: defaultdict[int, set[int]] = defaultdict(set)
+
+    def gives_up_size(self, change: int, generation: int) -> bool:
+        """Count a plan that failed after this `change` of size, and return whether to go back."""
+        self._failed_at_size[change].add(generation)
+        return len(self._failed_at_size[change]) >= SIZE_ATTEMPTS
 
     def count(self, urgent: bool, committed: int) -> None:
         """Count a new recovery. `committed` is the job's last committed step."""

@@ -1,61 +1,23 @@
 """The comparison of a job's failed attempts, which finds errors that repeat. This module is pure.
 
 An *attempt* is the run of one plan. Errors that differ only in numbers, such as GPU indices, count
-as the same error. `elastic.controller.attempts` decides what follows from a repeated one.
+as the same error. `attempts` decides what follows from a repeated one.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
-from enum import StrEnum
 
+from everstep.elastic.controller.errors import OF_SOFTWARE, without_numbers
+from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
-from everstep.elastic.protocol.messages import Failed
-from everstep.health.events import DeviceId, FaultKind, Severity
+from everstep.health.events import DeviceId
 
 ATTEMPTS = 2
 """The number of attempts that may fail with the same error before the job does something else."""
 MEMORY_STEPS = 100
 """A layout that runs out of memory twice within this many steps does not fit. The steps may differ,
 because fragmentation and sequence lengths do."""
-
-_OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
-"""The words by which exceptions of CUDA and NCCL name a hardware fault."""
-_OF_MEMORY = re.compile("MemoryError|out of memory|_ALLOC_FAILED|bad_alloc")
-
-
-class ErrorKind(StrEnum):
-    """The errors that software can cause. Each can lead to the later ones on other ranks."""
-
-    MEMORY = "memory"
-    ASSERT = "assert"
-    CRASH = "crash"
-    HANG = "hang"
-    CONNECTION = "connection"
-
-
-OF_SOFTWARE = (ErrorKind.MEMORY, ErrorKind.ASSERT)
-"""The errors for which no GPU is ever blamed."""
-
-
-def kind_of(failed: Failed) -> ErrorKind | None:
-    """Return a worker's error, or None after a kill, an injected fault or a hardware error."""
-    failure = failed.failure
-    if failed.fault is not None or failure.severity is Severity.FATAL:
-        return None
-    if not failure.crash or _OF_HARDWARE.search(failure.crash):
-        return None
-    if failure.kind is FaultKind.HANG:
-        return ErrorKind.HANG
-    if _OF_MEMORY.search(failure.crash):
-        return ErrorKind.MEMORY
-    return ErrorKind.ASSERT if "device-side assert" in failure.crash else ErrorKind.CRASH
-
-
-def without_numbers(error: str) -> str:
-    """Return the part of an error message that is the same on every rank and in every attempt."""
-    return re.sub(r"0x[0-9a-f]+|\d+", "", error)
 
 
 class SameError:

@@ -1,0 +1,73 @@
+"""Tells the errors that software can cause from other failures. This module is pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import Protocol
+
+from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.messages import Failed
+from everstep.health.events import FaultKind, Severity
+
+_OF_HARDWARE = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
+"""The words by which exceptions of CUDA and NCCL name a hardware fault."""
+_OF_MEMORY = re.compile("MemoryError|out of memory|_ALLOC_FAILED|bad_alloc")
+
+OF_SOFTWARE = (ErrorKind.MEMORY, ErrorKind.ASSERT)
+"""The errors that no other failure causes, and for which no GPU is ever blamed."""
+
+REMEDIES: dict[str, str] = {
+    ErrorKind.MEMORY: "use smaller microbatches, recomputation or more model parallelism",
+    ErrorKind.ASSERT: "check that step's samples, and find the kernel with CUDA_LAUNCH_BLOCKING=1",
+    ErrorKind.CRASH: "restarting does not help",
+    ErrorKind.HANG: "the journal's hang events have the stacks",
+    ErrorKind.MISMATCH: "the journal's hang events have the stacks",
+    ErrorKind.CONNECTION: "check the network, and run with NCCL_DEBUG=WARN",
+    ErrorKind.STORAGE: "start the job again when the storage works",
+}
+
+
+class PlanErrors(Protocol):
+    """Where a loop collects what went wrong under its latest plan."""
+
+    def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
+        """Restore what earlier leaders knew, given all of the job's `failures`."""
+
+    def record_failure(self, failed: Failed, step: int) -> None:
+        """Record the failure of a worker that the plan needs."""
+
+    def record_other_cause(self, step: int) -> None:
+        """Record an event that explains the plan's crashes, hangs and lost connections."""
+
+    def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
+        """Return whether a failure says nothing new about its GPU, and so causes no quarantine."""
+
+    def may_be_garbage(self, report: object) -> bool:
+        """Return whether a rank may have made this report only because another rank aborted."""
+
+
+def kind_of(failed: Failed) -> ErrorKind | None:
+    """Return a worker's error, or None after a kill, an injected fault or a hardware error."""
+    failure = failed.failure
+    if failed.fault is not None or failure.severity is Severity.FATAL:
+        return None
+    if not failure.crash or _OF_HARDWARE.search(failure.crash):
+        return None
+    if failure.kind is FaultKind.HANG:
+        return ErrorKind.HANG
+    if _OF_MEMORY.search(failure.crash):
+        return ErrorKind.MEMORY
+    return ErrorKind.ASSERT if "device-side assert" in failure.crash else ErrorKind.CRASH
+
+
+def may_be_software(failed: Failed) -> bool:
+    """Return whether a worker crashed or hung, without an injected fault or a hardware error."""
+    is_killed_for_hang = failed.fault is None and failed.failure.kind is FaultKind.HANG
+    return is_killed_for_hang or kind_of(failed) is not None
+
+
+def without_numbers(error: str) -> str:
+    """Return the part of an error message that is the same on every rank and in every attempt."""
+    return re.sub(r"0x[0-9a-f]+|\d+", "", error)

@@ -1,0 +1,231 @@
+"""Finds the first real error of a plan.
+
+One failure causes others: a rank runs out of memory, its peers lose their connections, and NCCL's
+watchdog aborts them. Their reports arrive in any order, so the kind of error decides before its
+time does, and a plan is judged only once all its ranks have stopped.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.errors import (
+    OF_SOFTWARE,
+    kind_of,
+    may_be_software,
+    without_numbers,
+)
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.policy.history import FEW_STEPS
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.attempts import Attempt, Error, ErrorKind
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.training import ScriptErrorEntry
+from everstep.elastic.protocol.messages import (
+    Anomaly,
+    CheckpointRefused,
+    Failed,
+    GuestsRefused,
+    ScriptRaised,
+    SnapshotInterval,
+)
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId, FaultKind
+
+MOST_SUSPECTS: Final = 256
+"""An error on more GPUs than this points to none of them."""
+
+_PRECEDENCE: Final = (
+    OF_SOFTWARE,
+    (ErrorKind.EXCEPTION, ErrorKind.STORAGE, ErrorKind.RESULT),
+    (ErrorKind.KILL, ErrorKind.NODE, ErrorKind.HANDLED),
+    (ErrorKind.IN_PLACE,),
+    (ErrorKind.CRASH,),
+    (ErrorKind.HANG, ErrorKind.MISMATCH),
+    (ErrorKind.CONNECTION,),
+)
+"""The errors of each row can cause those of the later rows on other ranks."""
+_ROW: Final = {kind: row for row, kinds in enumerate(_PRECEDENCE) for kind in kinds}
+
+# Errors are matched by their text, because data loaders and checkpoint writers wrap them, and a
+# command without hooks only prints them.
+_OF_STORAGE: Final = re.compile(
+    r"\b(BlockingIOError|TimeoutError|BrokenPipeError|SIGBUS|URLError|gaierror)\b"
+    r"|(Connection\w*|SSL\w*|HTTP|MaxRetry|Retryable|Protocol)Error|(Read|Connect)Timeout"
+    r"|Input/output error|Stale file handle|[Tt]ransport endpoint|No space left|quota exceeded"
+    r"|Remote I/O error|Read-only file system|Host is down|No route to host|is unreachable"
+    r"|Bus error|SlowDown|Service ?Unavailable|IncompleteRead|DataLoader timed out"
+    r"|PytorchStream\w+ failed|\((InternalError|RequestTimeout|50[0234])\) when calling"
+)
+_OF_MISSING_FILE: Final = re.compile(
+    "FileNotFoundError|PermissionError|No such file or directory|files cannot be found"
+    # EBADF, EINVAL and ENAMETOOLONG are the caller's fault.
+    r"|\bOSError\b(?!: \[Errno (9|22|36)\])"
+)
+_OF_NETWORK: Final = re.compile(
+    "nccl(Remote|System)Error|Dist(Network|Store)Error|collective operation timeout"
+)
+
+
+def outage_in(text: str, *, has_run: bool) -> ErrorKind | None:
+    """Return whether an error's text points to the network or to storage, or None for neither.
+
+    At the job's start, a missing file or an unspecific OSError is a typo. Once the job `has_run`, a
+    mount may have vanished.
+    """
+    if _OF_NETWORK.search(text):
+        return ErrorKind.CONNECTION
+    if _OF_STORAGE.search(text) or (has_run and _OF_MISSING_FILE.search(text)):
+        return ErrorKind.STORAGE
+    return None
+
+
+class Evidence:
+    """What has gone wrong under the latest plan of `job`. `earlier` returns the failed plans."""
+
+    def __init__(self, job: Job, earlier: Callable[[], Sequence[Attempt]]) -> None:
+        self._job, self._earlier = job, earlier
+        self._journaled: set[tuple[int, str]] = set()
+        self.begin()
+
+    def begin(self) -> None:
+        """Start over, because a new plan was published."""
+        self.first: Error | None = None
+        self._devices: defaultdict[ErrorKind, set[DeviceId]] = defaultdict(set)
+        self._fault_step: int | None = None
+        self._has_aborted = False
+
+    def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
+        """Restore which exceptions the journal already has."""
+        for entry in journaled.of(ScriptErrorEntry):
+            if entry.generation in self._job.plans:
+                self._journaled.add((entry.step, without_numbers(entry.error)))
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether the plan uses kept processes, and has yet to commit a step."""
+        plan = self._job.plan
+        return plan is not None and plan.is_in_place and not self._job.has_trained
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._job.generation not in self._job.plans
+
+    def add(self, error: Error) -> None:
+        """Record an error."""
+        is_symptom = _ROW[error.kind] > _ROW[ErrorKind.KILL]
+        # Reports of commits may arrive after that of the fault.
+        fault_step = self._fault_step
+        if is_symptom and fault_step is not None and self._job.step_in_flight() <= fault_step + 2:
+            error = replace(error, kind=ErrorKind.KILL)
+        elif self.is_in_place and (is_symptom or error.kind in OF_SOFTWARE):
+            error = replace(error, kind=ErrorKind.IN_PLACE)
+        self._devices[error.kind].update(error.devices)
+        if self.first is None or _order(error) < _order(self.first):
+            self.first = error
+
+    def error(self) -> Error | None:
+        """Return the first real error, with all GPUs that had its kind."""
+        if self.first is None:
+            return None
+        devices = self._devices[self.first.kind]
+        suspects = sorted(devices) if len(devices) <= MOST_SUSPECTS else []
+        return replace(self.first, devices=tuple(suspects))
+
+    # Reports.
+
+    def record_failure(self, failed: Failed, step: int) -> None:
+        """Record the failure of a worker that the plan needs."""
+        if self._follows_abort(failed):
+            return
+        failure, kind = failed.failure, kind_of(failed)
+        # A worker that was killed for not stopping did not cause the stop.
+        is_late = kind is None and may_be_software(failed) and self._is_stopping
+        if not may_be_software(failed):
+            kind = ErrorKind.NODE if failure.kind is FaultKind.NODE_LOST else ErrorKind.KILL
+        elif kind is ErrorKind.CRASH:
+            kind = outage_in(failure.crash, has_run=False) or kind
+        text, devices = failure.crash or failure.evidence, (failure.device,)
+        error = Error(kind or ErrorKind.HANG, text, failure.at, failed.member, devices)
+        self.add(replace(error, is_late=is_late))
+
+    def record_exception(self, raised: ScriptRaised, now: float, *, has_run: bool) -> list[Effect]:
+        """Record a rank's exception. The journal gets each error once, with its traceback."""
+        job, member = self._job, raised.member
+        if raised.generation == max(job.plans, default=0):
+            kind = outage_in(raised.error, has_run=has_run) or ErrorKind.EXCEPTION
+            # A command without hooks also exits with an error of its own when a peer dies.
+            is_late = self._is_stopping or rules_of(job.shape).only_restarts
+            self.add(Error(kind, raised.error, now, member, (member.device,), raised.step, is_late))
+        key = raised.step, without_numbers(raised.error)
+        if key in self._journaled:
+            return []
+        self._journaled.add(key)
+        entry = ScriptErrorEntry(
+            step=raised.step,
+            generation=raised.generation,
+            member=str(member),
+            error=raised.error,
+            traceback=raised.traceback,
+        )
+        return [entry]
+
+    def record_lost_connection(self, member: Member, now: float, detail: str) -> None:
+        """Record an error of NCCL or gloo, which points to neither end of the connection."""
+        self.add(Error(ErrorKind.CONNECTION, detail or "it lost a connection", now, member))
+
+    def record_other_cause(self, step: int) -> None:
+        """Record an injected fault, which explains the crashes and hangs of the next steps."""
+        self._fault_step = step
+        if self.first is not None:
+            self.add(self.first)
+
+    def record_abort(self) -> None:
+        """Record that the ranks were told to abort in place.
+
+        One that has not heard of that yet may receive garbage, so what it finds alone is no error.
+        """
+        self._has_aborted = True
+
+    # What does not count.
+
+    def _follows_abort(self, failed: Failed) -> bool:
+        return self._has_aborted and kind_of(failed) not in (None, ErrorKind.HANG)
+
+    def may_be_garbage(self, report: object) -> bool:
+        """Return whether a rank may have made this report only because another rank aborted."""
+        if not self._has_aborted:
+            return False
+        if isinstance(report, Anomaly):
+            # No vote of the full replicas precedes these two.
+            plan = self._job.plans.get(report.generation)
+            is_guests = plan is not None and report.member in plan.guest_members
+            return is_guests or report.kind is AnomalyKind.WEIGHTS
+        if isinstance(report, SnapshotInterval):
+            return bool(report.why_none)
+        return isinstance(report, CheckpointRefused | GuestsRefused | ScriptRaised)
+
+    def is_excused(self, failed: Failed, generation: int, step: int) -> bool:
+        """Return whether a failure causes no quarantine, because it is for the table to judge."""
+        if not may_be_software(failed) or not generation:
+            return False
+        if kind_of(failed) in OF_SOFTWARE or self._follows_abort(failed):
+            return True
+        plan = self._job.plans.get(generation)
+        if plan is None or step <= plan.resume_step:
+            return True
+        return any(
+            attempt.generation < generation and abs(attempt.step - step) <= FEW_STEPS
+            for attempt in self._earlier()
+        )
+
+
+def _order(error: Error) -> tuple[bool, int, float]:
+    return error.is_late, _ROW[error.kind], error.at

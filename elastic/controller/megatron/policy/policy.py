@@ -1,0 +1,344 @@
+"""Keeps a job's failed attempts and bans in the store, and applies the table to each failed plan.
+
+The record is written before the plan that it affects, and each plan is judged once. So a new leader
+neither forgets a failure nor counts it twice, and continues a pause where the last one left it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Set
+from typing import Any
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.errors import OF_SOFTWARE
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.policy.evidence import Evidence
+from everstep.elastic.controller.megatron.policy.history import (
+    LOSSES,
+    OF_KEPT_PROCESSES,
+    Circumstances,
+    History,
+)
+from everstep.elastic.controller.megatron.policy.restrictions import can_spare
+from everstep.elastic.controller.megatron.policy.table import DAY, Bans, decide, is_cleared
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.protocol.attempts import (
+    Attempt,
+    Decision,
+    Error,
+    ErrorKind,
+    FailureRecord,
+    Response,
+    Transient,
+)
+from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.elastic.protocol.journal.failures import AttemptFailedEntry, BansEntry, RetryEntry
+from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
+from everstep.health.events import DeviceId
+
+_LIKELY_TO_REPEAT = (*OF_SOFTWARE, ErrorKind.EXCEPTION, ErrorKind.STORAGE, ErrorKind.RESULT)
+
+
+class FailurePolicy:
+    """The stored `record` of `job`. `findings` returns the bans that its other parts impose."""
+
+    def __init__(
+        self, job: Job, record: FailureRecord, findings: Callable[[], Iterable[Ban]] = tuple
+    ) -> None:
+        self._job, self._findings = job, findings
+        self.record = self._stored = record
+        # The last leader may not have lived to journal its latest change.
+        self._journaled: tuple[Ban, ...] | None = None if record.has_banned else ()
+        self.evidence = Evidence(job, lambda: self.record.attempts)
+        if record.generation == self._generation and record.error is not None:
+            self.evidence.add(record.error)
+
+    @property
+    def _generation(self) -> int:
+        return max(self._job.plans, default=0)
+
+    @property
+    def _previous(self) -> int:
+        return max(self._job.plans.keys() - {self._generation}, default=0)
+
+    def _change(self, **fields: Any) -> None:
+        self.record = replace(self.record, **fields)
+
+    def store(self) -> list[Effect]:
+        """Write what has changed to the store and the journal."""
+        first = self.evidence.first
+        if first is not None and first is not self.record.error and self.decision is None:
+            self._change(generation=self._generation, error=first, decision=None)
+        if self.record.bans and not self.record.has_banned:
+            self._change(has_banned=True)
+        effects: list[Effect] = []
+        if self.record != self._stored:
+            effects.append(Send(self.record))
+        if self.record.bans != self._journaled:
+            effects.append(BansEntry(bans=self.record.bans))
+        self._stored, self._journaled = self.record, self.record.bans
+        return effects
+
+    # Failed plans.
+
+    @property
+    def decision(self) -> Decision | None:
+        """The response to the end of the latest plan, once that has been judged."""
+        return self.record.decision if self.record.generation == self._generation else None
+
+    def why_new_processes(self, now: float) -> str:
+        """Return why the latest plan's error rules out a recovery in place, or ""."""
+        if (history := self._history(now)) is None:
+            return ""
+        error = history.latest.error
+        if error.kind is ErrorKind.IN_PLACE:
+            return f"the recovery in place failed: {error.text}"
+        if error.kind in _LIKELY_TO_REPEAT or history.is_repeated:
+            return "only new processes can show whether the error repeats"
+        return ""
+
+    def patience_left(self, now: float) -> float:
+        """Return the seconds for which the job will still wait out the present outage."""
+        history = self._history(now)
+        return history.patience_left(now) if history else 0.0
+
+    def _history(self, now: float) -> History | None:
+        """Return the attempts up to the latest plan, or None if that has had no error."""
+        if (error := self.evidence.error()) is None:
+            return None
+        earlier = [it for it in self.record.attempts if it.generation < self._generation]
+        latest = self._attempt(error, self._job.commits.newest)
+        return History([*earlier, latest], self._circumstances(now))
+
+    def judge(
+        self,
+        committed: int,
+        now: float,
+        leaving: Error | None = None,
+        *,
+        is_unrelated: bool = False,
+    ) -> list[Effect]:
+        """Decide what follows the latest plan, whose ranks have stopped after step `committed`.
+
+        `leaving` says what went wrong when they tried to keep their processes. With `is_unrelated`,
+        the plan's failure is compared with neither earlier nor later ones.
+        """
+        job, plan = self._job, self._job.plan
+        if plan is None or self.decision is not None:
+            return []
+        if plan.is_in_place and job.has_trained:
+            # A stuck abort on the way into this very plan still counts.
+            self._forgive({Subject.IN_PLACE}, range(self._previous))
+        error, decision, entries = self.evidence.error(), Decision(), []
+        if error is None and job.announced is not None and job.announced.urgent:
+            error = Error(ErrorKind.HANDLED, job.announced.cause, now)
+        if error is not None and error.kind in OF_KEPT_PROCESSES:
+            leaving, error = error, None
+        if leaving is not None:
+            entries += self._judge_processes(self._attempt(leaving, committed), now)
+        if error is not None:
+            attempt = self._attempt(error, committed)
+            earlier = () if is_unrelated else self.record.attempts
+            decision = self._judge([*earlier, attempt], now)
+            entries += _entries(attempt, decision, now)
+        if is_unrelated:
+            self._change(attempts=())
+        self._change(generation=plan.generation, error=self.evidence.first, decision=decision)
+        return self.store() + entries
+
+    def _judge_processes(self, attempt: Attempt, now: float) -> list[Effect]:
+        ban = decide([attempt], self._bans, now, self._circumstances(now)).ban
+        assert ban is not None
+        self.ban(ban)
+        if not ban.recoveries:
+            self._expire([ban])
+            return []
+        is_of_plan = self.evidence.error() == attempt.error
+        entry = InPlaceFailedEntry(
+            generation=attempt.generation if is_of_plan else self._job.generation,
+            reason=ban.reason,
+            restarts_seconds=0.0,
+            recoveries=ban.recoveries,
+        )
+        return [entry]
+
+    def _judge(self, attempts: Sequence[Attempt], now: float) -> Decision:
+        history = History(attempts, self._circumstances(now))
+        self._forget(lambda ban: is_cleared(ban, history))
+        # A job that cannot spare all banned GPUs avoids the last ones, so those that failed again.
+        failed = set(map(str, history.latest.error.devices))
+        bans = sorted(self.record.bans, key=lambda ban: not failed.isdisjoint(ban.devices))
+        self._change(bans=tuple(bans))
+        decision = decide(attempts, self._bans, now, history.job)
+        if self._job.ending is not None and decision.response in (Response.PAUSE, Response.HALT):
+            decision = Decision()
+        attempts = history.worth_keeping()
+        if decision.response in (Response.REVERT_UPDATE, Response.REVERT_SIZE):
+            attempts = tuple(it for it in attempts if not (it.tried_update or it.tried_size))
+        self._change(attempts=attempts)
+        if decision.response is not Response.PAUSE:
+            self._change(recoveries=self.record.recoveries + 1)
+            self._job.saves.record_failure()
+        if decision.ban is not None:
+            self.ban(decision.ban)
+            if not history.latest.has_trained:
+                # The suspect also explains why the plan before failed in place.
+                self._forgive({Subject.IN_PLACE}, {self._previous})
+        return decision
+
+    def _attempt(self, error: Error, committed: int) -> Attempt:
+        job, plan = self._job, self._job.plan
+        assert plan is not None and plan.snapshots is not None
+        is_new_size = job.scaling.size_before(job.shape) is not None and job.ending is None
+        size = plan.full_replicas or job.shape.replicas
+        return Attempt(
+            generation=plan.generation,
+            error=error,
+            committed=committed,
+            has_trained=job.has_trained,
+            replicas=len(plan.full_tp_replicas),
+            gpus=len(plan.placement),
+            missing_gpus=max(0, size * job.shape.tensor * job.shape.stages - len(plan.placement)),
+            had_guests=bool(plan.guests),
+            microbatch_group=plan.snapshots.microbatch_group,
+            tried_update=job.updates.is_on_trial(plan.generation),
+            tried_size=is_new_size and not job.has_trained,
+            only_saved=plan.snapshots.saves_first,
+        )
+
+    def _circumstances(self, now: float) -> Circumstances:
+        job, rules = self._job, rules_of(self._job.shape)
+        return Circumstances(
+            limits=job.limits,
+            patience_seconds=job.checkpoint_settings.timeout_seconds,
+            return_seconds=job.shape.return_seconds or job.limits.spawn_timeout_seconds,
+            recoveries=self.record.recoveries,
+            most_when_shrunken=job.shape.replicas - rules.replicas_together,
+            devices=job.members.devices,
+            can_spare=lambda devices: self.can_spare(devices, now),
+            sees_steps=not rules.only_restarts,
+        )
+
+    def can_spare(self, devices: Set[DeviceId], now: float) -> bool:
+        """Return whether the job can train without these GPUs."""
+        return can_spare(self._job, self._job.situation(now), devices)
+
+    def record_plan(self) -> None:
+        """Begin a new attempt, which uses up one recovery of each ban that counts them."""
+        self.evidence.begin()
+        bans = [
+            replace(ban, recoveries=ban.recoveries - 1) if ban.recoveries else ban
+            for ban in self.record.bans
+        ]
+        self._change(bans=tuple(bans))
+        self._expire([ban for ban in bans if ban.recoveries == 0])
+
+    def record_transient(self, transient: Transient, seconds: float) -> None:
+        """Remember a wrong result once, together with those of the last `seconds`."""
+        others = (it for it in self.record.transients if it.anomaly != transient.anomaly)
+        recent = (it for it in others if it.at > transient.at - seconds)
+        self._change(transients=(*recent, transient))
+
+    # Bans.
+
+    @property
+    def _bans(self) -> Bans:
+        return Bans(self.record.bans, self.record.expired)
+
+    def ban_of(self, subject: Subject) -> Ban | None:
+        """Return the newest ban of `subject` that is in force."""
+        return next((ban for ban in reversed(self.record.bans) if ban.subject is subject), None)
+
+    def ban(self, ban: Ban) -> None:
+        """Put a ban into force, in place of those that it covers."""
+        self._forget(lambda old: old.overlaps(ban) and set(old.devices) <= set(ban.devices))
+        self._change(bans=(*self.record.bans, ban))
+        self._job.members.reconsider()
+
+    def _forget(self, is_void: Callable[[Ban], bool]) -> None:
+        self._change(
+            bans=tuple(ban for ban in self.record.bans if not is_void(ban)),
+            expired=tuple(ban for ban in self.record.expired if not is_void(ban)),
+        )
+
+    def _forgive(self, subjects: Set[Subject], generations: Container[int]) -> None:
+        """Withdraw the bans of `subjects` that the failures of these plans led to."""
+        self._forget(
+            lambda ban: (
+                ban.source is Source.FAILURES
+                and ban.subject in subjects
+                and ban.generation in generations
+            )
+        )
+
+    def _expire(self, over: list[Ban]) -> None:
+        bans = tuple(ban for ban in self.record.bans if ban not in over)
+        self._change(bans=bans, expired=(*self.record.expired, *over))
+
+    def release(self, now: float) -> None:
+        """End the bans whose time is up. Call this only once the job has trained under them."""
+        plan = self._job.plan
+        if plan is not None and plan.snapshots is not None and plan.snapshots.trial is not None:
+            # The update may be the very remedy, such as smaller microbatches.
+            self._forgive(set(Subject) - {Subject.GPUS}, range(plan.generation))
+        timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
+        if over := [ban for ban in timed if (ban.until or now) <= now]:
+            self._expire(over)
+            self._job.members.reconsider()
+        self._forget(lambda ban: ban.until is not None and ban.until + DAY < now)
+
+    def collect(self, now: float) -> None:
+        """Bring the bans of the job's other parts up to date. These have no `generation`."""
+        own = (ban for ban in self.record.bans if ban.generation)
+        bans = (*own, *self._findings(), *self._idle_gpus(now))
+        self._change(bans=tuple(replace(ban, is_in_use=self._is_in_use(ban)) for ban in bans))
+
+    def _is_in_use(self, ban: Ban) -> bool:
+        job, workers = self._job, self._job.members.workers()
+        if job.is_announced:
+            return ban.is_in_use
+        return any(workers.get(DeviceId.parse(name)) in job.placed for name in ban.devices)
+
+    def _idle_gpus(self, now: float) -> Iterator[Ban]:
+        for source, reason, release_times in (
+            (Source.QUARANTINE, "repeated failures", self._job.quarantine.release_times(now)),
+            (Source.STRAGGLER, "slow steps", self._job.slow.left_out),
+        ):
+            together: defaultdict[float, list[str]] = defaultdict(list)
+            for device, until in sorted(release_times.items()):
+                together[until].append(str(device))
+            for until, names in together.items():
+                ban = Ban(subject=Subject.GPUS, source=source, reason=reason)
+                yield replace(ban, devices=tuple(names), until=until)
+
+
+def _entries(attempt: Attempt, decision: Decision, now: float) -> Iterator[Effect]:
+    """Yield the journal's account of a failed plan. A kill has its `failure` entry instead."""
+    error, generation, ban = attempt.error, attempt.generation, decision.ban
+    if error.kind not in LOSSES and not attempt.tried_update:
+        yield AttemptFailedEntry(
+            generation=generation,
+            step=attempt.step,
+            kind=error.kind,
+            error=error.text,
+            member=str(error.member) if error.member else None,
+            log=f"logs/{error.member.log_name}" if error.member else None,
+            detected_at=error.at,
+            devices=list(map(str, error.devices)),
+            gpus=attempt.gpus,
+            missing_gpus=attempt.missing_gpus,
+            had_guests=attempt.had_guests,
+            microbatch_group=attempt.microbatch_group,
+        )
+    if ban is not None and ban.subject is Subject.REDUCED_TP:
+        yield GuestsRefusedEntry(generation=generation, member=None, reason=ban.reason)
+    elif decision.response in (Response.BAN, Response.PAUSE):
+        yield RetryEntry(
+            generation=generation,
+            reason=decision.reason,
+            without=ban.what if ban else None,
+            seconds=round(max(0.0, decision.retry_at - now), 3),
+        )

@@ -1,0 +1,91 @@
+"""Turns a job's bans into the planner's input."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from dataclasses import replace
+from typing import Final
+
+from everstep.elastic.controller.job import Job
+from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
+from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
+
+SUSPECTS_TRAIN: Final = "GPUs with wrong results are in use, and guests skip Megatron's checks"
+
+
+class Restrictions:
+    """Keeps the plans of `job` from what is banned, except for the GPUs that it needs."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+        self._chosen_for: object = None
+        self._spared: Sequence[Ban] = ()
+
+    def applied_to(self, situation: Situation, bans: Sequence[Ban]) -> Situation:
+        """Return `situation` with the `bans`."""
+        job = self._job
+        situation = _without_features(situation, bans, job.shape.replicas)
+        # The planner has its own rules for quarantined GPUs and stragglers, on both loops.
+        sources = Source.FAILURES, Source.WRONG_RESULTS
+        suspects = [ban for ban in bans if ban.devices and ban.source in sources]
+        if not suspects:
+            return situation
+        # The choice takes a tenth of a second on 16,384 GPUs, and a waiting job asks at every tick.
+        known = bans, job.shape, job.members.changes, job.members.starting()
+        if known != self._chosen_for:
+            self._chosen_for, self._spared = known, self._choose(situation, suspects)
+        if any(ban.source is Source.WRONG_RESULTS and ban not in self._spared for ban in suspects):
+            situation = replace(situation, guests_paused=SUSPECTS_TRAIN)
+        avoided = _devices(self._spared)
+        return replace(
+            situation,
+            # Otherwise they would be the last resort while better workers are still starting.
+            workers={gpu: it for gpu, it in situation.workers.items() if gpu not in avoided},
+            leaving=situation.leaving | avoided,
+            asked=situation.asked | (avoided - situation.leaving),
+            degraded=situation.degraded - avoided,
+        )
+
+    def _choose(self, situation: Situation, bans: Sequence[Ban]) -> Sequence[Ban]:
+        """Return the bans whose GPUs the job can do without, preferring the last ones."""
+        if can_spare(self._job, situation, _devices(bans)):
+            return bans
+        spared: list[Ban] = []
+        for ban in reversed(bans):
+            if can_spare(self._job, situation, _devices([*spared, ban])):
+                spared.append(ban)
+        return spared
+
+
+def can_spare(job: Job, situation: Situation, devices: Set[DeviceId]) -> bool:
+    """Return whether the job can train without `devices`, once its new workers are ready."""
+    members = job.members
+    every = {**members.workers(), **{gpu: Member(gpu, 0) for gpu in members.starting()}}
+    gone = members.leaving().union(devices)
+    workers = {gpu: member for gpu, member in every.items() if gpu not in gone}
+    restart = Restart(State(-1), -1, members.agents)
+    return isinstance(plan_restart(job.shape, replace(situation, workers=workers), restart), Plan)
+
+
+def _without_features(situation: Situation, bans: Sequence[Ban], replicas: int) -> Situation:
+    for ban in bans:
+        match ban.subject:
+            case Subject.REDUCED_TP:
+                situation = replace(situation, guests_refused=ban.reason)
+            case Subject.MICROBATCH_GROUP:
+                situation = replace(situation, keeps_microbatch_group=True)
+            case Subject.SMALL_LAYOUTS | Subject.FEWER_REPLICAS:
+                fewest = ban.replicas + 1 if ban.replicas else replicas
+                if fewest > situation.fewest_replicas:
+                    situation = replace(situation, fewest_replicas=fewest, why_not_fewer=ban.reason)
+            case _:
+                pass
+    return situation
+
+
+def _devices(bans: Sequence[Ban]) -> frozenset[DeviceId]:
+    return frozenset(DeviceId.parse(name) for ban in bans for name in ban.devices)

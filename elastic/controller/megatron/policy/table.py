@@ -1,0 +1,383 @@
+"""The one decision after a failed plan: change something, then wait, and halt last.
+
+The first row of `TABLE` that applies decides. docs/failure-policy.md is generated from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from everstep.elastic.controller.errors import REMEDIES
+from everstep.elastic.controller.megatron.policy.history import (
+    MEMORY_STEPS,
+    OF_KEPT_PROCESSES,
+    OUTAGES,
+    Circumstances,
+    History,
+)
+from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
+from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.health.events import DeviceId
+from everstep.health.formatting import counted, duration
+
+DAY: Final = 24 * 3600.0
+GROWTH: Final = 4
+"""The factor by which a ban is longer than the last one of its subject."""
+MOST_RECOVERIES: Final = 64
+FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
+SIZE_ATTEMPTS, SAVE_ATTEMPTS = 2, 3
+FRESH_LOOK: Final = 4
+"""While a job waits, every so many attempts it looks for a suspect in the last ones alone. A file
+server that comes back may leave one node with a stale mount."""
+
+
+class Bans(NamedTuple):
+    """The bans that are in force, and those that have recently expired."""
+
+    active: Sequence[Ban] = ()
+    expired: Sequence[Ban] = ()
+
+
+@dataclass(frozen=True)
+class Case(History):
+    """All that a row looks at."""
+
+    bans: Bans
+    now: float
+
+    @property
+    def takes_fresh_look(self) -> bool:
+        """Whether the older attempts of a long series are disregarded this time."""
+        is_waiting = self.awaits_end_of_outage or self.has_restarts_left
+        return is_waiting and bool(self.series) and len(self.series) % FRESH_LOOK == 0
+
+    def new_ban(self, subject: Subject, reason: str, devices: Sequence[DeviceId] = ()) -> Ban:
+        """Return a ban that lasts longer the more often its subject has been banned."""
+        ban = Ban(
+            subject=subject,
+            source=Source.FAILURES,
+            reason=reason,
+            devices=tuple(map(str, devices)),
+            generation=self.latest.generation,
+        )
+        before = max((old.times for old in self.bans.expired if old.overlaps(ban)), default=0)
+        seconds = _grown(self.job.limits.flap_window_seconds, GROWTH, before, DAY)
+        return replace(ban, times=before + 1, until=self.now + seconds)
+
+
+def decide(attempts: Sequence[Attempt], bans: Bans, now: float, job: Circumstances) -> Decision:
+    """Return the response to the last of a job's failed `attempts`."""
+    case = Case(attempts, job, bans, now)
+    decisions = (row.decide(case) for row in TABLE)
+    decision = next(decision for decision in decisions if decision is not None)
+    if decision.response in (Response.BAN, Response.PAUSE) and (case.series or case.is_fruitless):
+        # Once is enough for a series, whose later attempts add only a few steps.
+        return replace(decision, save_step=(case.series or case.stuck)[0].committed)
+    return decision
+
+
+def is_cleared(ban: Ban, history: History) -> bool:
+    """Return whether the error that led to a ban has come back without the ban's subject."""
+    latest, alike = history.latest, history.alike
+    if ban.source is not Source.FAILURES or len(alike) < 2 or latest.only_saved:
+        return False
+    match ban.subject:
+        case Subject.IN_PLACE:
+            return alike[0].generation < ban.generation < latest.generation
+        case Subject.SMALL_LAYOUTS | Subject.FEWER_REPLICAS if latest.missing_gpus:
+            return False
+        case Subject.REDUCED_TP | Subject.MICROBATCH_GROUP if latest.error.kind is ErrorKind.MEMORY:
+            return False
+        case _:
+            is_elsewhere = set(ban.devices).isdisjoint(map(str, latest.error.devices))
+            return is_elsewhere and any(it.generation == ban.generation for it in alike)
+
+
+# The rows. Each returns None if it does not apply.
+
+
+def _use_new_processes(case: Case) -> Decision | None:
+    error = case.latest.error
+    if error.kind not in OF_KEPT_PROCESSES:
+        return None
+    where = f"on {error.member.device}, " if error.member else ""
+    ban = case.new_ban(Subject.IN_PLACE, f"{where}{error.text}")
+    recoveries = int(_grown(1, GROWTH, ban.times - 1, MOST_RECOVERIES))
+    if error.kind is ErrorKind.STUCK_ABORT and ban.times == 1:
+        recoveries = 0
+    return _banning(replace(ban, until=None, recoveries=recoveries))
+
+
+def _revert_update(case: Case) -> Decision | None:
+    return Decision(Response.REVERT_UPDATE) if case.latest.tried_update else None
+
+
+def _write_snapshot(case: Case) -> Decision | None:
+    saves, error = case.in_a_row(lambda attempt: attempt.only_saved), case.latest.error
+    if not saves:
+        return None
+    if error.kind in (ErrorKind.EXCEPTION, ErrorKind.STORAGE):
+        return Decision(Response.WRITE_SNAPSHOT, f"the script raised {error.text}")
+    if case.is_repeated:
+        return Decision(Response.WRITE_SNAPSHOT, case.describe(case.alike))
+    if len(saves) >= SAVE_ATTEMPTS:
+        return Decision(Response.WRITE_SNAPSHOT, f"{len(saves)} attempts failed")
+    return Decision()
+
+
+def _halt_at_limit(case: Case) -> Decision | None:
+    most = max(case.job.limits.max_recoveries, case.job.limits.max_restarts)
+    if case.job.recoveries < most:
+        return None
+    why = f"after {most} recoveries; raise health.max_recoveries to continue"
+    return Decision(Response.HALT, f"{case.describe([case.latest])}, {why}")
+
+
+def _revert_size(case: Case) -> Decision | None:
+    tries = case.in_a_row(lambda it: it.tried_size and it.committed == case.latest.committed)
+    if len(tries) >= SIZE_ATTEMPTS:
+        return Decision(Response.REVERT_SIZE, case.describe(tries))
+    return Decision() if tries else None
+
+
+def _ban_microbatch_group(case: Case) -> Decision | None:
+    latest = case.latest
+    if latest.error.kind is not ErrorKind.MEMORY or not latest.microbatch_group:
+        return None
+    reason = f"groups of {latest.microbatch_group} microbatches ran out of memory"
+    return _banning(replace(case.new_ban(Subject.MICROBATCH_GROUP, reason), until=case.now + DAY))
+
+
+def _ban_guests(case: Case) -> Decision | None:
+    latest, series = case.latest, case.series
+    if not latest.had_guests or latest.error.kind is ErrorKind.STORAGE:
+        return None
+    if any(ban.subject is Subject.REDUCED_TP for ban in case.bans.active):
+        # A rank has refused them, so the next plan differs already.
+        return Decision()
+    is_suspect = bool(series) and all(attempt.had_guests for attempt in series)
+    # An outage fails with any layout, and may hide an error that only guests have.
+    may_help = case.outage_since is not None or all(it.missing_gpus for it in case.alike)
+    if not (is_suspect or (may_help and (case.takes_fresh_look or case.is_hopeless))):
+        return None
+    reason = f"while the job had guests, {case.describe(series or case.stuck)}"
+    ban = case.new_ban(Subject.REDUCED_TP, reason)
+    return _banning(replace(ban, remedy="fix that error, or wait until guests are tried again"))
+
+
+def _ban_layout(case: Case) -> Decision | None:
+    latest, error = case.latest, case.latest.error
+    # A step that also fails with all GPUs says nothing about the layout.
+    if latest.had_guests or not all(attempt.missing_gpus for attempt in case.in_same_step):
+        return None
+    no_smaller = [it for it in case.alike if it.missing_gpus and it.gpus >= latest.gpus]
+    if len(no_smaller) < 2 or len(case.alike) <= case.job.limits.max_restarts:
+        return None
+    gpus = counted(latest.gpus, "GPU")
+    has_worked = any(attempt.has_trained for attempt in case.alike)
+    if error.kind is ErrorKind.MEMORY:
+        reason, remedy = f"it ran out of memory on {gpus} ({error.text})", REMEDIES[error.kind]
+    elif case.is_hopeless and not (has_worked or error.kind in OUTAGES or _suspects(case)):
+        reason, remedy = f"on {gpus}, {case.describe(case.alike)}", "fix that error, or add spares"
+    else:
+        return None
+    is_largest = latest.replicas >= case.job.most_when_shrunken
+    ban = case.new_ban(Subject.FEWER_REPLICAS if is_largest else Subject.SMALL_LAYOUTS, reason)
+    if any(old.overlaps(ban) and old.replicas >= latest.replicas for old in case.bans.active):
+        return None
+    return _banning(replace(ban, remedy=remedy, replicas=latest.replicas, until=case.now + DAY))
+
+
+def _ban_gpus(case: Case) -> Decision | None:
+    if not (suspects := _suspects(case)):
+        return None
+    ban = case.new_ban(Subject.GPUS, case.describe(case.series or case.alike), suspects)
+    is_of_mounts = case.latest.error.kind is ErrorKind.STORAGE
+    remedy = "check the mounts there" if is_of_mounts else "run `everstep health check` there"
+    return _banning(replace(ban, remedy=remedy))
+
+
+def _wait_out(case: Case) -> Decision | None:
+    if not case.awaits_end_of_outage or not (case.keeps_failing or len(case.series) >= 3):
+        return None
+    left = case.patience_left(case.now)
+    return _pausing(case, f"the job keeps trying for {duration(round(left))}")
+
+
+def _await_other_gpus(case: Case) -> Decision | None:
+    names = set(map(str, case.latest.error.devices))
+    for ban in case.bans.active if names and case.is_repeated else ():
+        if ban.generation and names.issubset(ban.devices):
+            since = [it.error.at for it in case.alike if it.generation > ban.generation]
+            if since and case.now < since[0] + case.job.return_seconds:
+                return _pausing(case, f"the job has no other GPUs than {ban.what} yet")
+    return None
+
+
+def _use_restarts(case: Case) -> Decision | None:
+    if not (case.keeps_failing and case.has_restarts_left):
+        return None
+    most = case.job.limits.max_restarts
+    return _pausing(case, f"restart {len(case.counted)} of {most} follows")
+
+
+def _halt(case: Case) -> Decision | None:
+    if not case.keeps_failing:
+        return None
+    parts = [case.describe(case.counted)]
+    if case.outage_since is not None:
+        tried = duration(round(case.now - case.outage_since))
+        parts.append(f"the job has tried for {tried} (checkpoint.timeout_seconds)")
+    if not case.is_repeated:
+        parts.append("see the journal for the causes, or raise health.max_fruitless_recoveries")
+    else:
+        otherwise = "fix that, or allow more attempts with --max-restarts"
+        parts.append(REMEDIES.get(case.latest.error.kind, otherwise))
+    return Decision(Response.HALT, "; ".join(parts))
+
+
+class Row(NamedTuple):
+    """A row of the table. The two texts are those of the manual."""
+
+    when: str
+    then: str
+    decide: Callable[[Case], Decision | None]
+
+
+TABLE: Final = (
+    Row(
+        "A [recovery in place](in-place.md) failed, or had to wait for a stuck abort.",
+        f"Use new processes for one recovery, the next time for {GROWTH}, and so on up to "
+        f"{MOST_RECOVERIES}. A first stuck abort costs only that rank's process. Neither counts "
+        "toward any other row.",
+        _use_new_processes,
+    ),
+    Row(
+        "The plan tried an [update](updates.md).",
+        "Go back to the old command, and forget the failure.",
+        _revert_update,
+    ),
+    Row(
+        "The ranks were only to save the last checkpoint.",
+        f"Try up to {SAVE_ATTEMPTS} times, but not after an exception or a repeated error. Then "
+        "write the snapshot to disk instead.",
+        _write_snapshot,
+    ),
+    Row(
+        "The job has had `health.max_recoveries` recoveries, and at least `--max-restarts`.",
+        "Save and halt. Planned changes and the attempts after a pause do not count.",
+        _halt_at_limit,
+    ),
+    Row(
+        "The plan committed no step at a [new size](scaling.md).",
+        f"After {SIZE_ATTEMPTS} attempts, go back to the old size, and forget the failures.",
+        _revert_size,
+    ),
+    Row(
+        "It ran out of memory with a larger microbatch group than the script's.",
+        "Keep to the script's group for a day.",
+        _ban_microbatch_group,
+    ),
+    Row(
+        "An error other than of storage came back, and there were [guests](reduced-tp.md) each "
+        "time. Or a job with guests would halt.",
+        "Ban reduced TP.",
+        _ban_guests,
+    ),
+    Row(
+        f"While GPUs were missing, it ran out of memory twice within {MEMORY_STEPS} steps, or "
+        "would halt for an error that kept it from committing any step.",
+        "Once the error has had `--max-restarts` restarts, ban that layout and all smaller ones "
+        "for a day, and wait for GPUs.",
+        _ban_layout,
+    ),
+    Row(
+        "An error came back on the same GPUs or nodes, but not on most, and the job can train "
+        "without them. Once is enough if their last ban ended less than a day ago.",
+        "Ban them. For an error of storage, that is always whole nodes.",
+        _ban_gpus,
+    ),
+    Row(
+        "The job keeps failing with errors of storage, lost connections or hangs, or with any "
+        "exception after an error of storage in the same step.",
+        f"Pause and try again, for `checkpoint.timeout_seconds`. The pause doubles from "
+        f"{FIRST_PAUSE_SECONDS:g} s to {LONGEST_PAUSE_SECONDS:g} s.",
+        _wait_out,
+    ),
+    Row(
+        "It keeps failing on banned GPUs, which it has had to use because others are gone.",
+        "Pause in the same way and try again, for `cluster.return_timeout_seconds`.",
+        _await_other_gpus,
+    ),
+    Row(
+        "It keeps failing, and has had fewer than `--max-restarts` restarts for this error.",
+        "Pause in the same way, and try again.",
+        _use_restarts,
+    ),
+    Row(
+        "It keeps failing.",
+        "Save and halt with the first error.",
+        _halt,
+    ),
+    Row("Anything else.", "Recover at once.", lambda _: Decision()),
+)
+
+
+def _banning(ban: Ban) -> Decision:
+    return Decision(Response.BAN, ban.reason, ban)
+
+
+def _pausing(case: Case, outlook: str) -> Decision:
+    seconds = _grown(FIRST_PAUSE_SECONDS, 2, len(case.counted) - 2, LONGEST_PAUSE_SECONDS)
+    # Someone who has shortened the job's patience wants several attempts within it.
+    seconds = min(seconds, case.job.patience_seconds / 10)
+    reason = f"{case.describe(case.counted)}; {outlook}"
+    return Decision(Response.PAUSE, reason, retry_at=case.now + seconds)
+
+
+def _grown(first: float, factor: float, times: int, most: float) -> float:
+    # The exponent is limited, because a float would overflow.
+    return min(first * factor ** min(max(times, 0), 64), most)
+
+
+def _suspects(case: Case) -> list[DeviceId]:
+    """Return the fewest GPUs that may have caused the errors, and that the job can try without."""
+    banned = {name for ban in case.bans.active if ban.generation for name in ban.devices}
+    for devices in _explanations(case):
+        is_new = not banned.issuperset(map(str, devices))
+        # An error on most nodes would follow the job onto the rest.
+        nodes = {device.node for device in devices}
+        are_few = len(nodes) == 1 or 2 * len(devices) <= len(case.job.devices)
+        if is_new and are_few and case.job.can_spare(devices):
+            return sorted(devices)
+    return []
+
+
+def _explanations(case: Case) -> Iterator[frozenset[DeviceId]]:
+    """Yield the sets of GPUs that would explain the errors, the most likely first."""
+
+    def on_nodes(nodes: set[int]) -> frozenset[DeviceId]:
+        return frozenset(device for device in case.job.devices if device.node in nodes)
+
+    if not case.series:
+        names = set(map(str, case.latest.error.devices)) if case.alike else set()
+        for ban in case.bans.expired:
+            if names and ban.source is Source.FAILURES and names.issubset(ban.devices):
+                yield frozenset(it for it in case.job.devices if str(it) in ban.devices)
+        return
+    had_it = [frozenset(attempt.error.devices) for attempt in case.series]
+    nodes = [{device.node for device in devices} for devices in had_it]
+    if case.latest.error.kind is not ErrorKind.STORAGE:
+        yield frozenset.intersection(*had_it)
+    yield on_nodes(set.intersection(*nodes))
+    if case.takes_fresh_look:
+        yield on_nodes(set.union(*nodes[1 - FRESH_LOOK :]))
+    if case.takes_fresh_look and case.latest.error.kind is ErrorKind.CONNECTION:
+        # A lost connection points to neither end, unless one node is always the first to notice.
+        reporters = (attempt.error.member for attempt in case.series[1 - FRESH_LOOK :])
+        if len(first := {member.device.node for member in reporters if member}) == 1:
+            yield on_nodes(first)

@@ -1,0 +1,45 @@
+"""Carries out the failure policy's decision before the next plan. This module is pure."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.megatron.states import MegatronStates
+from everstep.elastic.planning.megatron.planner import State
+from everstep.health.events import DeviceId
+
+
+class Retries:
+    """Holds up the next plan of `job` while its state is written to disk, and during a pause."""
+
+    def __init__(self, job: Job, policy: FailurePolicy, states: MegatronStates) -> None:
+        self._job, self._policy, self._states = job, policy, states
+        self._written_after = 0
+        """The latest plan after whose failure the agents were told to write."""
+
+    def wait(self, state: State, now: float) -> list[Effect] | None:
+        """Return None once ranks may load `state` and try again."""
+        job, decision = self._job, self._policy.decision
+        if decision is None or job.ending is not None:
+            return None
+        # The storage may be what fails, so each attempt is preceded by only one try.
+        is_due = decision.save_step >= 0 and self._written_after != max(job.plans)
+        # A write that hangs holds up the job for the whole timeout, so none follows after that.
+        is_due = is_due and bool(state.holders) and self._states.writes.will_retry(state, now)
+        if is_due and not self._states.is_saved(State(decision.save_step)):
+            self._written_after = max(job.plans)
+            if order := self._states.write(self._off_banned_nodes(state), now):
+                return order
+        # Nodes that are leaving cannot wait.
+        is_leaving = any(agent.node in job.nodes_in_use() for agent in job.members.draining)
+        return [] if now < decision.retry_at and not is_leaving else None
+
+    def _off_banned_nodes(self, state: State) -> State:
+        """Leave the writing to other copies' nodes, because a suspect's mount may be stale."""
+        names = (name for ban in self._policy.record.bans for name in ban.devices)
+        banned = {DeviceId.parse(name).node for name in names}
+        holders = (tuple(n for n in nodes if n not in banned) or nodes for nodes in state.holders)
+        return dataclasses.replace(state, holders=tuple(holders))

@@ -1,0 +1,128 @@
+"""The stored record of a job's failed plans on Megatron's loop, and of what follows from them."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import msgspec
+
+from everstep.elastic.protocol.bans import Ban
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
+
+
+class ErrorKind(StrEnum):
+    """The ways in which a plan can fail."""
+
+    MEMORY = "memory"
+    ASSERT = "assert"
+    CRASH = "crash"
+    HANG = "hang"
+    CONNECTION = "connection"
+    STORAGE = "storage"
+    EXCEPTION = "exception"
+    MISMATCH = "mismatch"
+    """The ranks wait in different collectives."""
+    RESULT = "result"
+    """A NaN or a spike that Megatron rejects has come back in its reruns."""
+    KILL = "kill"
+    """A signal from outside, an injected fault or a hardware error."""
+    NODE = "node"
+    IN_PLACE = "in_place"
+    """Anything that kept processes may have caused."""
+    STUCK_ABORT = "stuck_abort"
+    HANDLED = "handled"
+    """The ranks stopped for something that has its own remedy, such as a damaged checkpoint."""
+
+
+class Error(msgspec.Struct, frozen=True, array_like=True):
+    """An error that `member` reported at the time `at`, and that points to `devices`."""
+
+    kind: ErrorKind
+    text: str
+    at: float
+    member: Member | None = None
+    devices: tuple[DeviceId, ...] = ()
+    step: int | None = None
+    """The step in which it occurred, if the rank could say."""
+    is_late: bool = False
+    """Whether it came after the order to stop, so that it may only follow from another error."""
+
+
+class Attempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+    """A plan that has failed, with its first real error and the features that it used."""
+
+    generation: int
+    error: Error
+    committed: int
+    """The job's last step afterwards."""
+    has_trained: bool
+    """Whether the plan itself committed a step."""
+    replicas: int
+    """The number of replicas at the full TP degree."""
+    gpus: int
+    missing_gpus: int = 0
+    had_guests: bool = False
+    microbatch_group: int = 0
+    tried_update: bool = False
+    tried_size: bool = False
+    only_saved: bool = False
+
+    @property
+    def step(self) -> int:
+        """The step that failed. Unless the error names it, it may also be the next one."""
+        # A rank that has not loaded its state yet believes that it is in step 0.
+        return max(self.committed + 1, self.error.step or 0)
+
+
+class Response(StrEnum):
+    """What a job does about a failed plan."""
+
+    RETRY = "retry"
+    REVERT_UPDATE = "revert_update"
+    REVERT_SIZE = "revert_size"
+    BAN = "ban"
+    PAUSE = "pause"
+    WRITE_SNAPSHOT = "write_snapshot"
+    HALT = "halt"
+
+
+class Decision(msgspec.Struct, frozen=True, array_like=True):
+    """The response to a failed plan."""
+
+    response: Response = Response.RETRY
+    reason: str = ""
+    ban: Ban | None = None
+    retry_at: float = 0.0
+    """The time before which the next plan may not start."""
+    save_step: int = -1
+    """The step that should be on disk before the next plan starts."""
+
+
+class Transient(msgspec.Struct, frozen=True, array_like=True):
+    """A wrong result that its rerun did not reproduce, and the GPUs that may have computed it."""
+
+    anomaly: str
+    at: float
+    devices: tuple[DeviceId, ...]
+
+
+class FailureRecord(msgspec.Struct, frozen=True, tag="FailureRecord", array_like=True):
+    """All that the failure policy remembers. Key ``policy``, written before the plan it affects."""
+
+    attempts: tuple[Attempt, ...] = ()
+    """The recent ones, oldest first."""
+    bans: tuple[Ban, ...] = ()
+    expired: tuple[Ban, ...] = ()
+    """The bans that have recently expired. The next ban of the same subject lasts longer."""
+    has_banned: bool = False
+    """Whether the job has ever had a ban, so that the journal's list of them may be out of date."""
+    transients: tuple[Transient, ...] = ()
+    recoveries: int = 0
+    """The number of recoveries that count toward health.max_recoveries."""
+    generation: int = 0
+    """The plan that `error` and `decision` are about."""
+    error: Error | None = None
+    """Its first real error so far."""
+    decision: Decision | None = None
+    """The response, once all its ranks have stopped."""
