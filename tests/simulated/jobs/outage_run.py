@@ -30,8 +30,10 @@ TICK_SECONDS = 1.0
 class OutageRun:
     """`outcomes` says how each start ended."""
 
-    def __init__(self, seed: int) -> None:
-        self.clock = Clock(seed, "test_outage_simulation.py")
+    def __init__(
+        self, seed: int, test: str = "test_outage_simulation.py", *, may_be_impatient: bool = True
+    ) -> None:
+        self.clock, self._may_be_impatient = Clock(seed, test), may_be_impatient
         self.outcomes: list[str] = []
 
     def run(self) -> list[str]:
@@ -62,7 +64,7 @@ class OutageRun:
             "checkpoint": {"location": self.save.path, "every_steps": rng.choice((2, 3, 5, 100))},
         }
         config = config_of_flags(Script("/job.py", (), 1), Flags(sections, [], (), ()))
-        if rng.random() < 0.8:
+        if rng.random() < 0.8 or not self._may_be_impatient:
             return config
         # No outage here lasts as long as the default.
         impatient = config.checkpoint.model_copy(update={"timeout_seconds": 90.0})
