@@ -19,7 +19,7 @@ from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of
-from everstep.elastic.simulation.failures import DAY, Failure
+from everstep.elastic.simulation.failures import Failure
 from everstep.elastic.simulation.layouts import (
     Degrees,
     Layout,
@@ -204,13 +204,15 @@ class MegatronLoop(Strategy):
 def _share_tried_in_place(scenario: Scenario) -> float:
     """Return the share of recoveries that are tried in place.
 
-    After two failed attempts in a row, a job uses new processes for a day.
+    After the second, third and any later failed attempt in a row, a job does not try in its next
+    3, 15 and 63 recoveries.
     """
     if not (scenario.in_place and scenario.snapshots):
         return 0.0
     fallback = scenario.all_costs.fallback
-    pairs_per_day = DAY * scenario.failures_per_second * fallback**2 / (1 + fallback)
-    return 1 / (1 + pairs_per_day)
+    # An attempt is at least the nth failure in a row with the probability fallback ** n.
+    skipped = 3 * fallback**2 + (15 - 3) * fallback**3 + (63 - 15) * fallback**4
+    return 1 / (1 + skipped)
 
 
 class WholeReplicas(Strategy):

@@ -70,7 +70,8 @@ def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause,
         pytest.param(NODE_OUT, 8, 0, 30, id="a warm spare"),
         pytest.param(Failure(1000, 0, 1, 0), 0, 0, 130, id="one new process"),
         pytest.param(Failure(1000, 0, 0, 0), 8, 0, 200, id="every rank dies"),
-        pytest.param(NODE_OUT, 8, 0.05, 45, id="some attempts fall back"),
+        # An attempt takes 45 s on average, and 0.9 % of the recoveries make none.
+        pytest.param(NODE_OUT, 8, 0.05, 46.4, id="some attempts fall back"),
     ],
 )
 def test_pause_of_a_recovery_in_place(failure, spares, fallback, seconds):
