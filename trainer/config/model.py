@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.limits import MOST_LAYERS
@@ -188,6 +188,14 @@ class ModelConfig(Settings):
         return (
             is_usual and not self.provider and not (self.num_moe_experts and self.add_bias_linear)
         )
+
+    @field_validator("megatron", mode="before")
+    @classmethod
+    def _has_field_names(cls, fields: object) -> object:
+        for name in fields if isinstance(fields, dict) else ():
+            if not (isinstance(name, str) and name.isidentifier()):
+                raise ValueError(f"The key {name!a} is not the name of a field of megatron-core.")
+        return fields
 
     def as_megatron(self) -> dict[str, Any]:
         """Return the sizes and options under megatron-core's names, with defaults resolved."""

@@ -63,6 +63,8 @@ def check_refusal(error: ValueError, name: str) -> None:
 
 @PROPERTY
 @given(st.sampled_from(NAMES + SECTIONS), values)
+@example("model.megatron", {None: None})
+@example("model.megatron", {"\ud800": None})
 def test_any_value_at_any_setting_loads_or_is_refused_by_name(name: str, value: object) -> None:
     tree = yaml.safe_load(DEMO.read_text())
     section, _, leaf = name.partition(".")
