@@ -186,6 +186,11 @@ FLEET = Board(
                     "{{job}}: warm spares": "max by (job) (everstep_warm_spares{JOB})",
                 },
             ),
+            Panel(
+                "Bans",
+                "What jobs on Megatron's loop do without. everstep status gives the reasons.",
+                {"{{job}}: {{subject}}": "max by (job, subject) (everstep_bans{JOB})"},
+            ),
         )
     },
 )
