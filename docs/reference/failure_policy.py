@@ -47,7 +47,7 @@ have advanced, an outage gets `health.max_fruitless_recoveries` attempts besides
 `everstep status` lists what the job does without, with the reason and the remedy. So do the
 journal's `bans` event and the metric `everstep_bans`. Attempts and bans survive a change of the
 leading controller, and are forgotten when you start the job again. An [update](updates.md) lifts
-the bans of the table above, except those of GPUs.
+the bans of the table above, except those of GPUs and of recovery in place.
 
 | What is banned | How long |
 | --- | --- |

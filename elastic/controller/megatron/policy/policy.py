@@ -283,7 +283,7 @@ class FailurePolicy:
         plan = self._job.plan
         if plan is not None and plan.snapshots is not None and plan.snapshots.trial is not None:
             # The update may be the very remedy, such as smaller microbatches.
-            self._forgive(set(Subject) - {Subject.GPUS}, range(plan.generation))
+            self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
         timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
         if over := [ban for ban in timed if (ban.until or now) <= now]:
             self._expire(over)
