@@ -113,7 +113,7 @@ class HealthConfig(Settings):
     """Seconds that one collective of a training step may take before it counts as hung. On
     Megatron's loop, `--distributed-timeout-minutes` limits collectives instead, and this setting
     adds to the time that the ranks get to pause for a planned restart."""
-    max_restarts: int = Field(default=0, ge=0)
+    max_restarts: int = Field(default=0, ge=0, le=1_000_000)
     """Number of restarts that any error gets before it may halt the job, which `--max-restarts`
     sets. Many errors get more (docs/failure-policy.md)."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)

@@ -161,7 +161,9 @@ class TorchrunOptions:
         """The settings that the options stand for, as --set takes them."""
         if "max_restarts" not in self.given:
             return []
-        return [f"health.max_restarts={max(0, int(self.given['max_restarts']))}"]
+        # torchrun takes any integer, and some launch scripts write a huge one for "no limit".
+        restarts = min(max(0, int(self.given["max_restarts"])), 1_000_000)
+        return [f"health.max_restarts={restarts}"]
 
     @property
     def form(self) -> Form:

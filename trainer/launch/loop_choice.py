@@ -57,6 +57,13 @@ class ScriptJob(NamedTuple):
         return location / "run" if location.is_absolute() else None
 
     @property
+    def ignored_options(self) -> list[str]:
+        """A sentence for each of torchrun's options that has no effect on the job's loop."""
+        if self.config.on_megatron_loop or not self.config.health.max_restarts:
+            return []
+        return ["Ignoring --max-restarts, which applies only to Megatron's loop."]
+
+    @property
     def choice(self) -> str:
         """A sentence that names the job's loop and the reason for it."""
         name = "Megatron" if self.config.on_megatron_loop else "everstep"

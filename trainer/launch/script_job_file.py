@@ -40,9 +40,7 @@ class _Dumper(yaml.SafeDumper):
 
 def job_notes(job: ScriptJob, launch: Launch) -> str:
     """Return YAML comments about the job's training loop and the script's flags."""
-    notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes)]
-    if job.config.health.max_restarts and job.config.script.loop != "megatron":
-        notes.append("Ignoring --max-restarts, which applies only to Megatron's loop.")
+    notes = [*_about_the_loop(job, launch), *dict.fromkeys(job.notes), *job.ignored_options]
     return "".join(f"# {line}\n" for note in notes for line in note.splitlines())
 
 

@@ -23,7 +23,7 @@ limits = st.floats(1e-3, 1e4)
     [
         name
         for name, field in HealthConfig.model_fields.items()
-        if type(field.default) in (int, float) and name != "max_recoveries"
+        if type(field.default) in (int, float) and name not in ("max_recoveries", "max_restarts")
     ],
 )
 def test_every_setting_is_positive_and_finite(name: str, value: float) -> None:
