@@ -15,6 +15,7 @@ import pytest
 from clock import Violation
 from guest_world import GuestWorld
 from megatron_world import MegatronWorld
+from random_faults import Kind, SimFault
 from world import Ended, World
 
 from everstep.elastic.leader.term import Term
@@ -67,14 +68,19 @@ def test_all_invariants_hold_for_all_seeds(half: int) -> None:
 
 
 def test_steps_that_a_node_trained_without_its_lease_are_logged(monkeypatch) -> None:
-    assert MegatronWorld(841).run().outcome == "completed"
+    def play() -> Ended:
+        world = MegatronWorld(185)
+        world.injector._faults = [SimFault("voted", 3, Kind.AGENT_CUT, 2, 0.0, 8.0)]
+        return world.run()
+
+    assert play().outcome == "completed"
 
     async def report_nothing(*_: object) -> None:
         pass
 
     monkeypatch.setattr("everstep.elastic.agent.agent._Life.report_last_steps", report_nothing)
     with pytest.raises(Violation, match="the files have the steps"):
-        MegatronWorld(841).run()
+        play()
 
 
 def decisions(world: World) -> list[tuple[float, str, str]]:
