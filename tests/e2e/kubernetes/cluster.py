@@ -42,7 +42,14 @@ class Cluster:
         """Run Helm and return its output."""
         if values is not None:
             arguments, options["input"] = (*arguments, "--values=-"), json.dumps(values)
-        return run("helm", f"--kubeconfig={self.kubeconfig}", *arguments, **options)
+        try:
+            return run("helm", f"--kubeconfig={self.kubeconfig}", *arguments, **options)
+        except CommandFailed as error:
+            if "--wait" in arguments:
+                # Helm does not say why a pod is not ready.
+                error.add_note(self.kubectl("get", "pods,pvc", "-A"))
+                error.add_note(self.kubectl("events", "-A", "--types=Warning"))
+            raise
 
     def connect(self):
         return new_client_from_config(str(self.kubeconfig))
@@ -122,7 +129,8 @@ class Cluster:
         self._wait_for_api_server()
         common = f"--kubeconfig={self.kubeconfig}", "--secure-port=0", "--leader-elect=false"
         self._spawn("kube-controller-manager", *common, "--flex-volume-plugin-dir=plugins")
-        self._spawn("kube-scheduler", *common)
+        # By default, a pod whose claim was bound unnoticed waits longer than any test does.
+        self._spawn("kube-scheduler", *common, "--pod-max-in-unschedulable-pods-duration=10s")
 
     def stop(self):
         for process in self._processes.values():

@@ -55,15 +55,18 @@ def image(cluster: Cluster) -> str:
 
 
 def test_controllers_have_the_rights_that_they_use_and_no_others(
-    cluster: Cluster, helm, values: Values
+    cluster: Cluster, values: Values
 ) -> None:
     signals = {"watch": True, "replace_lost_pods_after_seconds": 60.0}
-    helm("install", "run1", CHART, values=merged(values, {"job": {"kubernetes": signals}}))
+    # The next test's etcd would otherwise race with the deletion of this one's claims.
+    own = "rights"
+    values = merged(values, {"job": {"kubernetes": signals}})
+    cluster.helm("-n", own, "install", "run1", CHART, "--create-namespace", values=values)
 
     asks = client.AuthorizationV1Api(cluster.connect())
 
-    def may(account: str, verb: str, kind: str, namespace: str = NAMESPACE) -> bool:
-        user = f"system:serviceaccount:{NAMESPACE}:run1-{account}"
+    def may(account: str, verb: str, kind: str, namespace: str = own) -> bool:
+        user = f"system:serviceaccount:{own}:run1-{account}"
         about = {"verb": verb, "resource": kind, "namespace": namespace}
         review = {"spec": {"user": user, "resourceAttributes": about}}
         return bool(asks.create_subject_access_review(review).status.allowed)
@@ -74,7 +77,7 @@ def test_controllers_have_the_rights_that_they_use_and_no_others(
         assert not may("controller", verb, kind)
     assert not may("controller", "delete", "pods", "default")
     assert not may("agent", "list", "nodes") and not may("agent", "list", "pods")
-    helm("uninstall", "run1", *WAIT)
+    cluster.helm("-n", own, "uninstall", "run1", *WAIT)
 
 
 def test_a_release_from_its_install_to_its_end(cluster: Cluster, helm, values: Values) -> None:
