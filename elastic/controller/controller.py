@@ -466,9 +466,12 @@ class Controller:
 
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job. If the request says so, first save a checkpoint of the current step."""
-        if event.save:
-            return self._job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
-        return end(self._job.phases, event.outcome, event.reason)
+        job = self._job
+        # Even with nothing to save, the first SIGTERM must reach the handler of a Megatron script.
+        has_script = job.plan is not None and job.plan.snapshots is not None
+        if event.save or (event.is_urgent and has_script and job.ending is None):
+            return job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
+        return end(job.phases, event.outcome, event.reason)
 
     # The reports within a node's progress.
 

@@ -30,6 +30,7 @@ from everstep.elastic.protocol.messages import (
     FaultFired,
     GpuDraining,
     GuestsRefused,
+    HandlesSigterm,
     InPlaceFailed,
     Left,
     Origin,
@@ -52,6 +53,10 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.formatting import duration
 from everstep.ntp.layout.groups import Coordinate
+
+HANDLER_SECONDS = 10.0
+"""The time for a script's handler of SIGTERM. The snapshot must be written within the same notice
+period, which may be 30 seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +132,8 @@ class _Run:
     """Whether the process reads messages, which a new one does not while it imports."""
     is_starting: bool = True
     has_fault: bool = False
+    handles_sigterm: bool = False
+    got_sigterm: bool = False
     is_gpu_busy: bool = False
     communicators: CommunicatorCounts = field(default_factory=CommunicatorCounts)
 
@@ -148,6 +155,7 @@ class Restarts:
         """The time for finishing a step. An evaluation may outlast the controller's patience."""
         self._member, self._may_stay = member, may_stay
         self._leave_seconds, self._grace_seconds = health.leave_seconds, grace_seconds
+        self._handler_seconds = min(HANDLER_SECONDS, health.quiesce_timeout_seconds / 2)
 
         # The controller's orders.
         self._generation = self._planned = 0
@@ -164,7 +172,7 @@ class Restarts:
         self._late_at = math.inf
         """The deadline of the present phase in an attempt. Hang detection covers the first step."""
         self._why_new, self._leave_took = "", 0.0
-        self._was_gpu_busy = False
+        self._was_gpu_busy = self._is_by_choice = False
 
     @property
     def deadline(self) -> float:
@@ -204,7 +212,11 @@ class Restarts:
         if not self._is_answered:
             is_late = bool(self._why_new) and self._leave_took >= self._leave_seconds
             process = self._origin, self._why_new, is_late, is_late and self._was_gpu_busy
-            effects.append(Quiesced(self._generation, self._member, None, False, now, *process))
+            effects.append(
+                Quiesced(
+                    self._generation, self._member, None, False, now, *process, self._is_by_choice
+                )
+            )
         # Other ranks may still use the store while they leave.
         self.needs_store &= self._order is not None and self._order.in_place
         if self._next is not None:
@@ -228,6 +240,8 @@ class Restarts:
             # Nothing else frees the ranks that wait in the store for a lost one.
             self.needs_store = False
         seconds = self._grace_seconds if order.urgent else self.pause_seconds
+        if order.after_sigterm and self._run.handles_sigterm:
+            self._run.got_sigterm, seconds = True, self._handler_seconds
         if self.stage is Stage.RUNNING and seconds:
             self._kill_at = min(self._kill_at, now + seconds)
             return [StopRank(order)]
@@ -249,6 +263,7 @@ class Restarts:
         # The order to stop for a later plan may have overtaken this one.
         if plan.generation >= self._generation:
             self._generation, self._order, self._why_new = plan.generation, None, ""
+            self._is_by_choice = False
             places = (place for place, member in plan.placement if member == self._member)
             self._next = next((StartRank(plan, place) for place in places), None)
         is_idle = self.stage is Stage.RESTING or (self.stage is Stage.WARMING and not self._next)
@@ -270,6 +285,7 @@ class Restarts:
 
     def _hear(self, message: RankMessage, now: float) -> list[Effect]:
         if isinstance(message, Left):
+            self._is_by_choice = message.is_by_choice
             return self._give_up(message.why_not, now) if message.why_not else self._rest(now)
         if (run := self._run) is None:
             return []
@@ -279,6 +295,9 @@ class Restarts:
                 return self._paused(now) if is_running else []
             case CommunicatorCounts():
                 run.communicators = message
+                return []
+            case HandlesSigterm():
+                run.handles_sigterm = True
                 return []
             case GpuDraining():
                 run.is_gpu_busy = message.is_busy
@@ -335,7 +354,7 @@ class Restarts:
 
     def is_failure(self, ended: RankEnded) -> bool:
         """Return whether the worker must die with its rank, because staying did not kill that."""
-        if (run := self._run) is None or self.stage is Stage.KILLED:
+        if (run := self._run) is None or self.stage is Stage.KILLED or run.got_sigterm:
             return False
         is_training = self.stage is Stage.RUNNING and not run.is_attempt
         return is_training or ended.by_sigkill or run.has_fault

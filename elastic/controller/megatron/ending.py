@@ -119,8 +119,14 @@ class MegatronEnding:
         ending, plan = job.ending, job.plan
         if ending is None:
             return []
-        if plan is None or plan.snapshots is None or not self._saves.is_on:
+        if plan is None or plan.snapshots is None:
             return self.finish(None)
+        if not self._saves.is_on:
+            # There is nothing to save, but the order to stop brings SIGTERM to a script's handler.
+            if ending.is_urgent and job.ran == job.generation:
+                return self.store(now) + job.announce(ending.reason, True, now)
+            is_handling = job.announced is not None and job.announced.after_sigterm
+            return [] if is_handling and now < ending.deadline else self.finish(None)
         is_exposed = self._states.takes_snapshots and (
             self._states.writes.is_under_way or not self._states.is_saved(None)
         )
@@ -214,6 +220,8 @@ class MegatronEnding:
             self._ended, self._cannot_save = None, failure or "the script saved none"
             return []
         if not ended.is_early and (job.ending is None or job.ending.outcome not in FINAL_OUTCOMES):
+            if steps < job.shape.steps:
+                return end(job.phases, "completed", f"the script ended after iteration {steps}")
             return end(job.phases, "completed", f"all {steps} steps are committed")
         return self.finish(State(ended.step))
 

@@ -6,7 +6,8 @@ the failure, lets the workers use the processes that did.
 Until such a plan commits a step, any error, hang or lost connection may come from a kept process.
 The failure policy then bans recovery in place for some recoveries, as it does if no rank manages to
 stay. A rank that is stuck while it leaves is replaced alone, but waiting for it is slower than a
-restart, so the policy hears of that too.
+restart, so the policy hears of that too. A rank that only avoids the user's cleanup code has not
+failed.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class InPlace:
     def error_in_leaving(self, now: float) -> Error | None:
         """Return what went wrong when the ranks tried to keep their processes, if anything."""
         answers = self._job.quiescence.answers.by_member.values()
-        gave_up = [answer for answer in answers if answer.why_new]
+        gave_up = [answer for answer in answers if answer.why_new and not answer.is_by_choice]
         if gave_up and all(answer.origin is Origin.NEW for answer in answers):
             return Error(ErrorKind.IN_PLACE, f"no rank could stay: {gave_up[0].why_new}", now)
         late = next((answer for answer in gave_up if answer.is_late), None)

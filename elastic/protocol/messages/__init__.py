@@ -71,6 +71,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     Finalized,
     GpuDraining,
     GuestsRefused,
+    HandlesSigterm,
     InPlaceFailed,
     Left,
     Origin,
@@ -123,6 +124,7 @@ __all__ = [
     "GpuDraining",
     "GuestsRefused",
     "HandedIn",
+    "HandlesSigterm",
     "HealRequested",
     "Hung",
     "InPlaceFailed",
@@ -198,7 +200,7 @@ WorkerMessage = (
     | ProfileProgress
     | ScriptReport
 )
-RankMessage = WorkerMessage | Left | GpuDraining | CommunicatorCounts
+RankMessage = WorkerMessage | Left | GpuDraining | HandlesSigterm | CommunicatorCounts
 """The messages of a rank on Megatron's loop. Its worker passes on all but the last three kinds."""
 AgentMessage = (
     Quiesce

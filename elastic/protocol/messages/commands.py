@@ -36,6 +36,8 @@ class Quiesce(msgspec.Struct, frozen=True, tag="Quiesce", array_like=True):
     replaced: tuple[Member, ...] = ()
     """The healthy workers that kill their ranks all the same, because these share DeepEP's or
     Userbuffers' memory with a lost one."""
+    after_sigterm: bool = False
+    """Whether the job stops because of SIGTERM, which a script with a handler then gets too."""
 
 
 class Adopt(msgspec.Struct, frozen=True, tag="Adopt", array_like=True):

@@ -69,6 +69,8 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     """Whether that rank used up its time for leaving, for which the whole job had to wait."""
     is_gpu_busy: bool = False
     """Whether that late rank had reported kernels on its GPU, and never their end."""
+    is_by_choice: bool = False
+    """Whether the rank gave up its process only to avoid the user's cleanup code."""
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
@@ -308,6 +310,12 @@ class Left(msgspec.Struct, frozen=True, tag="Left", array_like=True):
     """
 
     why_not: str = ""
+    is_by_choice: bool = False
+    """Whether nothing went wrong, but leaving would have run the user's cleanup code."""
+
+
+class HandlesSigterm(msgspec.Struct, frozen=True, tag="HandlesSigterm", array_like=True):
+    """A rank's notice to its worker that the script has its own handler of SIGTERM."""
 
 
 class GpuDraining(msgspec.Struct, frozen=True, tag="GpuDraining", array_like=True):

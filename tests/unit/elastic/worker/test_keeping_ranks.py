@@ -11,6 +11,7 @@ from everstep.elastic.protocol.messages import (
     Anomaly,
     FaultFired,
     GpuDraining,
+    HandlesSigterm,
     InPlaceFailed,
     Left,
     Origin,
@@ -203,3 +204,22 @@ def test_only_an_unexpected_anomaly_fails_an_attempt(kind, rerun, skipped, spike
     order.plan.configure_mock(pending_rerun=rerun, skips=skipped.__contains__)
     found = kind, Diagnosis.CORRECT, Remedy.ROLLBACK, (), "it rose", 0, 0, spike_since
     assert kinds(started(order).handle(Anomaly(2, ME, 5, 0, *found), 1))[0] is passed_on
+
+
+def test_the_answer_says_that_a_rank_only_avoided_cleanup_code(worker):
+    worker.handle(stop(), 1)
+    assert worker.handle(Left("of a `finally`", is_by_choice=True), 1) == [KillRank()]
+    (answer,) = worker.handle(RankEnded(), 1)
+    assert (answer.why_new, answer.is_by_choice) == ("of a `finally`", True)
+
+
+def test_sigterm_kills_a_rank_without_a_handler_at_once(worker):
+    assert worker.handle(stop(in_place=False, after_sigterm=True), 1) == [KillRank()]
+
+
+@pytest.mark.parametrize(("end", "now"), [(PAUSED, 2), (Tick(), 11)])
+def test_a_handler_of_sigterm_gets_a_limited_time(worker, end, now):
+    worker.handle(HandlesSigterm(), 0)
+    assert kinds(worker.handle(stop(in_place=False, after_sigterm=True), 1)) == [StopRank]
+    assert not worker.is_failure(RankEnded("SIGTERM"))
+    assert worker.handle(end, now) == [KillRank()]

@@ -253,3 +253,13 @@ def test_a_returning_node_joins_when_its_warm_up_ends_or_is_overdue(why_not):
 def test_a_short_job_grows_without_a_warm_up():
     stage = with_returned_node(steps=1000)
     assert "can join" in stage.sent(Quiesce)[-1].reason and not stage.sent(WarmSpares)
+
+
+@pytest.mark.parametrize("is_by_choice", [False, True])
+def test_avoiding_cleanup_code_is_no_failed_recovery_in_place(is_by_choice):
+    stage = training()
+    stage.replace(stage.kill(GPU))
+    process = Origin.NEW, "of a `finally`", False, False, is_by_choice
+    stage.processes = dict.fromkeys(stage.ranks, process)
+    stage.answer()
+    assert bool(stage.entries("in_place_failed")) != is_by_choice

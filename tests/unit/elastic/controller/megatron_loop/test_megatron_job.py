@@ -574,3 +574,20 @@ def test_a_rollback_voids_newer_snapshots_and_checkpoints_though_a_failure_came_
         stage.answer()
         assert (stage.plan.checkpoint, stage.plan.left_out) == (CheckpointId(1, 1), ())
         stage.replace(stage.kill(GPU, starting=True))
+
+
+def test_a_script_that_ends_itself_completes_the_job(start):
+    stage = start(checkpoints=NO_SAVES)
+    stage.script_ends(4)
+    assert stage.finish.outcome == "completed"
+    assert stage.finish.reason == "the script ended after iteration 5"
+
+
+def test_sigterm_reaches_the_script_of_a_job_that_saves_nothing():
+    stage = MegatronStage(checkpoints=NO_SAVES)
+    stage.commit(4)
+    stage.handle(StopRequested("SIGTERM", save=False, is_urgent=True))
+    assert stage.sent(Quiesce)[-1].after_sigterm
+    assert stage.finish is None
+    stage.answer()
+    assert stage.finish.outcome == "interrupted"
