@@ -27,6 +27,14 @@ class Interrupted(BaseException):
     """Raised wherever a rank is when it must leave its plan at once, as after a peer's failure."""
 
 
+class PeerLost(BaseException):
+    """Carries its cause, a broken connection, past a script's `except Exception`."""
+
+
+class Stopped(SystemExit):
+    """Raised when the ranks have saved and exit because everstep has told them to."""
+
+
 class CannotStay(Exception):
     """Raised when a process cannot run another plan. The message fits after "because"."""
 
@@ -41,6 +49,10 @@ class GuestUnfit(BaseException):
 
 class StateChanged(BaseException):
     """Raised when the state before the first step is not the one that a snapshot restored."""
+
+
+OWN_EXITS = (Paused, Interrupted, PeerLost, Stopped, Dismissed, GuestUnfit, StateChanged)
+"""The ends of a script that are of everstep's making."""
 
 
 def describe(error: BaseException) -> str:

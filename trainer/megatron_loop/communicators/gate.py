@@ -11,6 +11,7 @@ from weakref import ref
 
 import torch
 
+from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.communicators.c10d import (
     END_BATCH,
@@ -52,7 +53,7 @@ class Gate:
         self._inside.append(communicator)
         if self.is_closed and not batches:
             self._leave(communicator)
-            raise Interrupted
+            unwinding.leave(Interrupted())
         try:
             if name == START_BATCH:
                 method(group, *given, **named)

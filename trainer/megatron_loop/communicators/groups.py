@@ -15,6 +15,7 @@ from everstep.elastic.protocol.messages import CommunicatorCounts
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
@@ -45,7 +46,7 @@ class Groups:
     def create(self, call: Call) -> Any:
         """Create a process group. torch calls this on all ranks, even for the groups of others."""
         if self.gate.is_closed:
-            raise Interrupted
+            unwinding.leave(Interrupted())
         arguments = call.arguments
         if not (ranks := arguments["global_ranks_in_group"]):
             self._enter_world(arguments)

@@ -20,11 +20,13 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
+from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import (
     Dismissed,
     GuestUnfit,
     Paused,
+    PeerLost,
     StateChanged,
     describe,
     is_lost_peer,
@@ -41,12 +43,21 @@ def ends_worker(error: BaseException) -> bool:
     return is_device_error(error) or isinstance(error, InjectedFault)
 
 
+def is_of_recovery(error: BaseException) -> bool:
+    """Return whether everstep has raised `error` to load another state, or to try again."""
+    return isinstance(
+        error, StorageUnreadable | CheckpointUnusable | SnapshotLost | WeightsNotFinite
+    )
+
+
 def report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage | None:
     """Return the report for an exception in `step`, or None for a dismissed guest."""
     generation, member = assignment.plan.generation, assignment.spec.member
     if isinstance(error, Dismissed):
         return None
-    if isinstance(error, Paused):
+    if isinstance(error, PeerLost):
+        error = error.__cause__ or error
+    if isinstance(error, Paused) or sigterm.forwarded.is_set():
         return Quiesced(generation, member, None, False, 0.0)
     if isinstance(error, StateChanged) and not assignment.config.megatron.is_trusted:
         # The full job may still load the snapshot, which would save its committed steps.

@@ -8,7 +8,6 @@ that spoils nothing.
 
 from __future__ import annotations
 
-import atexit
 import gc
 import sys
 import traceback
@@ -26,13 +25,19 @@ from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.exits import python_exit
+from everstep.trainer.megatron_loop.adapter.exits.feature import BRIDGE_EXITS, EXITS, AfterTraining
+from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
 from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
+from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import (
     CannotStay,
     GuestUnfit,
+    Paused,
+    Stopped,
     describe,
     is_lost_peer,
 )
@@ -58,7 +63,8 @@ def install_hooks(*, is_bridge: bool) -> None:
     # This node may have another Megatron than the machine that read the script's flags.
     for note in features.check():
         print(f"everstep: {note}")
-    hooks.install(features.in_order())
+    # The last feature sees what the hooks of all others raise.
+    hooks.install([*features.in_order(), BRIDGE_EXITS if is_bridge else EXITS])
 
 
 def prepare(assignment: Assignment, link: AgentLink, watch: Watch) -> Generation:
@@ -146,6 +152,10 @@ class _InFullReplica(Generation):
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
+        hooks.attach(AfterTraining(self._steps.pretrain_returned))
+        if assignment.plan.resume_step >= assignment.config.train.steps:
+            # Only the script's work after training is left.
+            hooks.attach(FinishedData())
 
     def _check_same_features(self) -> None:
         """Raise if this rank would skip votes that rank 0 casts, or the other way round."""
@@ -168,11 +178,34 @@ class _InFullReplica(Generation):
             # The GPU is not to blame, and without the buffers for guests the job may fit.
             why = f"a full replica that serves guests raised {describe(error)}"
             raise GuestUnfit(why) from None
+        except Stopped as stop:
+            # A signal under torchrun would have killed the script, and freed none of its objects.
+            self._stop = stop
+            python_exit.drop_users_finalizers()
+            python_exit.drop_users_handlers()
+            self._resources.callback(_refuse_to_stay)
+            _exit_as_python_does()
+        except (Exception, SystemExit) as error:
+            is_own_end = self._watch.is_after_training or sigterm.handled.is_set()
+            if is_own_end and not (is_lost_peer(error) or is_device_error(error)):
+                self._end_script()
+            raise
+        else:
+            self._end_script()
+        if sigterm.forwarded.is_set():
+            # The plan is over, and the other ranks may be gone.
+            raise Paused
+        self._watch.set_after_training(False)
+        torch.cuda.synchronize()
+        self._steps.script_ended()
+
+    def _end_script(self) -> None:
         # The script may have caught the error of an aborted collective, and returned.
         self._interruption.check()
         self._resources.callback(_refuse_to_stay)
+        self._watch.set_after_training(True)
+        python_exit.join_threads()
         _exit_as_python_does()
-        self._steps.script_ended()
 
     def receive(self, message: Received) -> None:
         self._steps.receive(message)
@@ -218,8 +251,7 @@ def _refuse_to_stay() -> None:
 
 
 def _exit_as_python_does() -> None:
-    """Wait for the GPU, and close files and loggers as the interpreter would at exit."""
-    torch.cuda.synchronize()
-    atexit._run_exitfuncs()
+    """Close files and loggers as the interpreter would at exit."""
+    python_exit.run_handlers()
     gc.collect()
     sys.stdout.flush()

@@ -7,6 +7,9 @@ module imports the rest of everstep so late. Only the script and its imports sta
 A rank never exits by itself. When it has finished or cannot continue, it reports that and waits, so
 its peers see no broken connection, and any exit is a failure, except with `PRELOAD_UNFIT`. Then its
 worker either kills it, or lets it undo the script and run it again for the next plan.
+
+Where an exit of everstep's making would run the user's cleanup code, the rank does not leave the
+script. It reports and waits on top of the script's stack, and is then killed.
 """
 
 from __future__ import annotations
@@ -15,8 +18,8 @@ import os
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cache, partial
 from multiprocessing.connection import Connection
@@ -24,16 +27,18 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
 
 from setproctitle import setproctitle
 
-from everstep.elastic.protocol.messages import ConnectionLost, Left, Quiesce
+from everstep.elastic.protocol.messages import ConnectionLost, HandlesSigterm, Left, Quiesce
 from everstep.elastic.run_files.output import survive_stalled_output
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Assigned, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter.exits import python_exit
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, MEGATRON_LOOP, when_imported
+from everstep.trainer.megatron_loop.adapter.in_place import cleanup
 from everstep.trainer.megatron_loop.adapter.in_place.datasets import KeptData
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
-from everstep.trainer.megatron_loop.base import variables
+from everstep.trainer.megatron_loop.base import sigterm, unwinding, variables
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Assignments, Gpu, WarmUp
 from everstep.trainer.megatron_loop.rank.inbox import Inbox
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
@@ -62,6 +67,7 @@ class Rank:
         self._generation: Generation | None = None
         self._error: BaseException | None = None
         """What ended the script. Its frames hold tensors that other streams may still use."""
+        self._is_listening = False
         self._visible_index: int | None = None
         """The index by which CUDA knows the GPU, once the hooks are installed."""
 
@@ -84,8 +90,14 @@ class Rank:
         self._follow_plans(self._leave(assignment))
 
     def warm_up(self, order: WarmUp) -> NoReturn:
-        """Run the script alone as a spare, and then be the rank of any plans that need one."""
+        """Warm up as a spare, and then be the rank of any plans that need one."""
         _set_up_process()
+        if order.config.megatron.warm_up == "imports":
+            # CUDA must not start yet, because the script may still set its variables.
+            if not self._preloaded or "torch" not in sys.modules:
+                self._give_up(Left("the script's imports cannot be made in advance"))
+            self._listen()
+            self._follow_plans("")
         why_not = warm_up(order.config, self._gpu.index, partial(self._run_alone, order))
         self._runs.accept_patches()
         self._follow_plans(why_not)
@@ -105,8 +117,11 @@ class Rank:
             if self.set_variables(assignment):
                 self._take_part(assignment)
             why_not = self._leave(assignment)
-        print(f"everstep: This process cannot be used again, because {why_not}.", flush=True)
-        self._link.send(Left(why_not))
+        self._give_up(Left(why_not))
+
+    def _give_up(self, left: Left) -> NoReturn:
+        print(f"everstep: This process cannot be used again, because {left.why_not}.", flush=True)
+        self._link.send(left)
         self.wait_to_be_killed()
 
     def _take_part(self, assignment: Assignment) -> None:
@@ -116,13 +131,61 @@ class Rank:
         """
         setproctitle(assignment.title)
         how = RESTARTS if assignment.snapshots.holders else STARTS
+        sigterm.handled.clear()
         print(mark_of(assignment.rank, assignment.plan.generation, how))
+        ending = ExitStack()
+
+        def join() -> None:
+            try:
+                ending.enter_context(self._join(assignment).running())
+            except BaseException as error:
+                unwinding.check(error)
+                raise
+
+        with (
+            self._reporting(assignment),
+            ending,
+            unwinding.checked_by(partial(self._check_exit, assignment, ending)),
+        ):
+            self._run_with_hooks(assignment, join)
+
+    def _check_exit(self, assignment: Assignment, ending: ExitStack, error: BaseException) -> None:
+        """End the rank here if `error` is not the script's own, and would run its cleanup code."""
+        from everstep.trainer.megatron_loop.base import errors
+        from everstep.trainer.megatron_loop.communicators import keeper
+        from everstep.trainer.megatron_loop.rank import error_reports
+
+        leaving = error
+        if not isinstance(error, errors.OWN_EXITS):
+            if self._watch is not None and self._watch.interruption.has_come:
+                leaving = errors.Interrupted()
+            elif error_reports.ends_worker(error):
+                return
+            elif errors.is_lost_peer(error):
+                leaving = errors.PeerLost()
+            elif not (assignment.guest or error_reports.is_of_recovery(error)):
+                return
+        if leaving is not error:
+            leaving.__cause__ = error
+        python_exit.drop_users_finalizers()
+        if not (why := cleanup.on_stack(leaving)):
+            if leaving is not error:
+                raise leaving
+            return
+        with unwinding.checked_by(lambda _: None), self._reporting(assignment), ending:
+            raise leaving
+        self._await_end(assignment)
+        # The ranks that stay may be waiting for this one's kernels and aborts.
+        with suppress(Exception):
+            keeper.settle()
+        self._give_up(Left(why, is_by_choice=True))
+
+    @contextmanager
+    def _reporting(self, assignment: Assignment) -> Iterator[None]:
+        """Report the exception that ends the `with` block, if any, and that the rank is idle."""
         activity = Activity.AWAITING_PLAN
         try:
-            with ExitStack() as ending:
-                self._run_with_hooks(
-                    assignment, lambda: ending.enter_context(self._join(assignment).running())
-                )
+            yield
         except BaseException as error:
             self._error = error
             activity = self._report(error, assignment)
@@ -151,12 +214,10 @@ class Rank:
         from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
         from everstep.trainer.megatron_loop.communicators import keeper
 
-        self._inbox.wait_for(partial(_ends_plan, assignment=assignment))
-        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
-        # A script that raised while a pause was pending may still have collectives to abort.
-        self._interrupt()
+        self._await_end(assignment)
         try:
             keeper.settle()
+            self._spare_finalizers()
             self._error = None
             self._inbox.close()
             if self._generation is not None:
@@ -170,9 +231,26 @@ class Rank:
             return f"leaving the script raised {describe(error)}"
         return ""
 
+    def _await_end(self, assignment: Assignment) -> None:
+        self._inbox.wait_for(partial(_ends_plan, assignment=assignment))
+        setproctitle(f"everstep {assignment.config.job} {assignment.spec.member} resting")
+        # A script that raised while a pause was pending may still have collectives to abort.
+        self._interrupt()
+
+    def _spare_finalizers(self) -> None:
+        """Return only if the script's objects can be freed without running the user's code."""
+        python_exit.drop_users_finalizers()
+        if why := self._runs.cleanup_in_objects():
+            self._give_up(Left(why, is_by_choice=True))
+
     def _run_alone(self, order: WarmUp, join: Callable[[], object]) -> None:
+        def check_exit(error: BaseException) -> None:
+            if why := cleanup.on_stack(error):
+                self._give_up(Left(why))
+
         try:
-            self._run_with_hooks(order, join)
+            with unwinding.checked_by(check_exit):
+                self._run_with_hooks(order, join)
         except BaseException as error:
             from everstep.trainer.megatron_loop.base.errors import Interrupted
 
@@ -182,6 +260,7 @@ class Rank:
         import torch
 
         torch.cuda.synchronize()
+        self._spare_finalizers()
         self._error = None
         if torch.distributed.is_initialized():
             torch.distributed.destroy_process_group()
@@ -222,6 +301,7 @@ class Rank:
     def _install(self, order: Assignment | WarmUp) -> None:
         """Create whatever the process needs only once, and does not have yet."""
         from everstep.trainer.megatron_loop.adapter import hooks
+        from everstep.trainer.megatron_loop.adapter.exits.feature import Exits
         from everstep.trainer.megatron_loop.rank.generation import install_hooks
         from everstep.trainer.megatron_loop.watch.watch import Watch
 
@@ -237,10 +317,22 @@ class Rank:
                 self._visible_index = index
         elif isinstance(order, Assignment):
             self._watch.follow(self._gpu, order)
+        hooks.attach(Exits(partial(self._look_for_handler, order), self._set_after_training))
         if order.config.megatron.may_stay:
             hooks.attach(self._data)
             full = order.config.parallel.tensor
             self._runs.use_degree(order.degree if isinstance(order, Assignment) else full)
+
+    def _look_for_handler(self, order: Assignment | WarmUp) -> None:
+        """Ask for time to handle SIGTERM, in the ranks that torchrun would have too."""
+        if isinstance(order, WarmUp) or order.guest or order.snapshots.saves_first:
+            return
+        if sigterm.follow_new_handler():
+            self._link.send(HandlesSigterm())
+
+    def _set_after_training(self, is_after: bool) -> None:
+        if self._watch is not None:
+            self._watch.set_after_training(is_after)
 
     def _first_setup(self) -> AbstractContextManager[None]:
         """Keep a block's changes if the script may be running, as it is when it imports Megatron.
@@ -251,6 +343,9 @@ class Rank:
 
     def _listen(self) -> None:
         """Start to read the agent's messages, which have waited in the socket until now."""
+        if self._is_listening:
+            return
+        self._is_listening = True
         assign = self._link.on_assigned
 
         def begin_plan(assigned: Assigned) -> None:
@@ -268,6 +363,7 @@ class Rank:
         # The plan may have ended before the watch began to follow it.
         self._on_interruption(assignment, lambda _: interruption.set())
         self._inbox.deliver_to(self._watch.receive)
+        self._inbox.deliver_to(_forward_sigterm)
         interruption.check()
         self._generation = prepare(assignment, self._link, self._watch)
         self._generation.activate()
@@ -296,7 +392,14 @@ def _ends_plan(message: Received, assignment: Assignment) -> TypeGuard[Quiesce]:
     )
 
 
+def _forward_sigterm(message: Received) -> None:
+    if isinstance(message, Quiesce) and message.after_sigterm:
+        sigterm.forwarded.set()
+        sigterm.deliver()
+
+
 def _set_up_process() -> None:
+    python_exit.follow()
     survive_stalled_output()
     # The job's output follows the log, and a rank may be killed at any time.
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
@@ -332,5 +435,7 @@ def _run_script(order: Assignment | WarmUp) -> None:
     try:
         snapshot.run_command(script)
     except SystemExit as exit:
-        if exit.code:
+        from everstep.trainer.megatron_loop.base.errors import Stopped
+
+        if exit.code or isinstance(exit, Stopped):
             raise

@@ -13,6 +13,7 @@ from multiprocessing.popen_fork import Popen
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
+from everstep.trainer.megatron_loop.base import sigterm
 
 
 def outlive_managers_signals() -> None:
@@ -39,5 +40,5 @@ def _protect_data_loaders() -> None:
 
 def _do_nothing_on_them() -> None:
     for number in MANAGERS_SIGNALS:
-        signal.signal(number, lambda *_: None)
+        signal.signal(number, sigterm.ignore)
         signal.siginterrupt(number, False)

@@ -5,6 +5,7 @@ be discarded, such as a connection or another program, is refused before it happ
 are exempt, and so are compilers, whose caches on disk serve the node's later processes too.
 
 This guards against ordinary scripts, and is no sandbox: Python does not see what native code does.
+That is why a spare runs the script only with megatron.warm_up=script.
 The module does not import torch.
 """
 
@@ -34,6 +35,7 @@ import psutil
 
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.output import STDERR, STDOUT
+from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.script.file_changes import WRITING, changed_paths
 
 _COMPILER: Final = re.compile(
@@ -103,7 +105,7 @@ class Isolation:
     def refuse(self, deed: str) -> NoReturn:
         """End the script, which does `deed`."""
         self.refusal = self.refusal or f"the script {deed}"
-        raise Refused(self.refusal)
+        unwinding.leave(Refused(self.refusal))
 
     def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
         """Pass a module's function and the arguments of each call to `handler`, until `end`."""

@@ -8,7 +8,8 @@ itself and is limited by health.data_timeout_seconds.
 
 Outside `train_step`, a script may do anything at any interval, so earlier steps predict nothing.
 There it gets at least the timeout of Megatron's process groups, as it does under torchrun. So does
-a rank that is seen working on its host within a step, for example to write a file.
+a rank that is seen working on its host within a step, for example to write a file. Its work after
+`pretrain`, such as an export or an upload, may take any time.
 
 All of these deadlines end early once a collective has outlasted its timeout (`collective_timer`).
 That does not apply while its peers wait for a rank only because of everstep: one that loads a
@@ -55,6 +56,7 @@ from everstep.trainer.process.profiler import Profiler
 COLD_STEPS: Final = 2
 """The number of first steps that compile kernels and open connections, so that their duration does
 not predict later steps."""
+UNLIMITED_SECONDS: Final = 365 * 86400.0
 _IDLE: Final = (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
 ENVIRONMENT: Final = {
     # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would
@@ -156,6 +158,7 @@ class Watch:
         """Report as the rank of a new plan, which is starting."""
         os.environ.update(ENVIRONMENT)
         self.interruption = Interruption()
+        self.is_after_training = False
         self._assignment, self._log.identity = assignment, identity_of(assignment)
         self._faults.follow(gpu, assignment)
         self._waits = Waits(self._log.read, self._step_returned)
@@ -241,6 +244,12 @@ class Watch:
         yield
         self.show(before)
 
+    def set_after_training(self, is_after: bool) -> None:
+        """Report whether the script is doing its own work after Megatron's."""
+        self._log.note_progress()
+        self.is_after_training = is_after
+        self._report_patience()
+
     def await_end(self) -> NoReturn:
         """Wait for the end of the plan, after a report that makes the controller end it."""
         self.show(Activity.AWAITING_PLAN)
@@ -283,6 +292,8 @@ class Watch:
 
     def _patience(self) -> float:
         """Return the time that the rank's current work may take, whatever earlier steps took."""
+        if self.is_after_training and self._activity not in _IDLE:
+            return UNLIMITED_SECONDS
         seconds = max(self._megatrons_timeout, self._locator.timer.longest_timeout)
         if self._activity is Activity.SAVING:
             return max(seconds, self._assignment.spec.health.progress_initial_seconds)

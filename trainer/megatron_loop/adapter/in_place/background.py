@@ -54,10 +54,7 @@ def check_threads(
     for thread in {*threading.enumerate()} - {*earlier}:
         while belongs_to_run(thread):
             if time.monotonic() > deadline:
-                raise CannotStay(
-                    f"the script's thread {thread.name!r} is still running; end it in a `finally` "
-                    "block around pretrain"
-                )
+                raise CannotStay(f"the script's thread {thread.name!r} is still running")
             time.sleep(0.01)
 
 

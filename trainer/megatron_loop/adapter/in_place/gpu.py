@@ -61,7 +61,7 @@ def check_modes(owners: Owners) -> None:
     """Raise CannotStay if the run has left a mode that intercepts torch's operators."""
     for mode in *_get_current_function_mode_stack(), *_get_current_dispatch_mode_stack():
         if any(map(owners.belongs_to_run, homes_of(mode))):
-            raise CannotStay(f"{type(mode).__name__} is still active; enter it in a `with` block")
+            raise CannotStay(f"{type(mode).__name__} is still active")
 
 
 def take_apart(objects: Sequence[Any], owners: Owners) -> None:

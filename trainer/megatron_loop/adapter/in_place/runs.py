@@ -21,6 +21,7 @@ from unittest.mock import patch
 from weakref import WeakSet
 
 from everstep.trainer.megatron_loop.adapter.imports import is_library
+from everstep.trainer.megatron_loop.adapter.in_place import cleanup
 from everstep.trainer.megatron_loop.adapter.in_place.modules import Modules
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, package_of
 from everstep.trainer.megatron_loop.adapter.in_place.settings import Settings
@@ -89,6 +90,10 @@ class ScriptRuns:
     def accept_patches(self) -> None:
         """Take note of the functions that everstep has patched or restored since the last run."""
         self._modules.accept_patches()
+
+    def cleanup_in_objects(self) -> str:
+        """Return a clause that names the user's code which freeing the run would call, or ""."""
+        return cleanup.in_objects(gc.get_objects(), self._owners)
 
     def undo(self) -> None:
         """Free the model and undo the run, once its process groups are gone. Raises CannotStay."""

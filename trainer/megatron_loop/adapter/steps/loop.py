@@ -5,11 +5,13 @@ Except in a save, this module launches no kernel or collective, and never waits 
 
 from __future__ import annotations
 
+import time
+import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from inspect import Parameter
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from torch import Tensor
 
@@ -21,6 +23,11 @@ from everstep.trainer.megatron_loop.adapter.steps.order import StepOrder, why_no
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base import sigterm
+from everstep.trainer.megatron_loop.base.errors import Stopped
+
+CLOCK_SKEW_SECONDS: Final = 60.0
+"""How much sooner than this rank another may find that --exit-duration-in-mins is over."""
 
 
 class CheckpointUnusable(RuntimeError):
@@ -100,11 +107,13 @@ class TrainingLoop(ABC):
     """The hooks common to Megatron-LM's and Bridge's loops.
 
     `job_started` is the wall-clock time from which --exit-duration-in-mins counts. `has_exited` is
-    true if the loop ended before its last step.
+    true if the loop ended before its last step, in order to be started again. An exit that the
+    script has chosen itself does not count.
     """
 
     def __init__(self, listener: Listener, job_started: float) -> None:
-        self.has_exited = self._has_begun = self._was_skipped = False
+        self._has_begun = self._was_skipped = False
+        self.has_exited = self._has_decided_exit = self._is_told_to_exit = False
         self._listener, self._job_started = listener, job_started
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
@@ -160,13 +169,31 @@ class TrainingLoop(ABC):
         self._begin_training()
         try:
             result = call()
-        except SystemExit:
-            self.has_exited = not self._is_finished()
+        except Stopped:
+            raise
+        except SystemExit as exit:
+            if self._is_told_to_exit and not exit.code:
+                self._stop()
+            if sigterm.handled.is_set() or (_is_megatrons(exit) and not self._has_decided_exit):
+                self.has_exited = not self._is_finished()
             raise
         if self._was_skipped:
             self._make_up_for_last_save()
         self._listener.training_ended()
         return result
+
+    def _stop(self) -> NoReturn:
+        """Leave the loop on everstep's order, now that the checkpoint is safe."""
+        self.has_exited = not self._is_finished()
+        sigterm.deliver()
+        raise Stopped
+
+    def _announce(self, event: Callable[[int], None], step: int) -> None:
+        """Tell the listener of a step. It exits if the ranks were started only to save."""
+        try:
+            event(step)
+        except SystemExit:
+            self._stop()
 
     def _make_up_for_last_save(self) -> None:
         """Save if Megatron leaves its final checkpoint to an iteration that it has skipped."""
@@ -176,7 +203,7 @@ class TrainingLoop(ABC):
 
     def skip_step(self, call: Call) -> Any:
         if self._has_begun:
-            self._listener.step_skipped(self._state.iteration)
+            self._announce(self._listener.step_skipped, self._state.iteration)
         self._state.iteration += 1
         self._was_skipped = True
         return call()
@@ -211,10 +238,10 @@ class TrainingLoop(ABC):
             self._ensure_logged(unended)
             if self._end(unended, exits=False):
                 self.finish_saving()
-                raise SystemExit
+                self._stop()
         self._order.begin(step)
         self._was_skipped = False
-        self._listener.step_begins(step)
+        self._announce(self._listener.step_begins, step)
 
     def evaluate(self, call: Call) -> Any:
         with self._listener.evaluating():
@@ -236,14 +263,38 @@ class TrainingLoop(ABC):
 
     def _end(self, step: int, *, exits: bool) -> bool:
         if self._order.end(step) and not exits:
-            exits = self._listener.step_ends(step, self._is_finished())
+            exits = self._is_told_to_exit = self._listener.step_ends(step, self._is_finished())
         if exits:
+            self._has_decided_exit = True
+            if self._is_told_to_exit or self._do_flags_exit(step + 1):
+                self.has_exited = not self._is_finished()
             self._listener.loop_exits()
         return exits
+
+    def _do_flags_exit(self, iteration: int) -> bool:
+        """Return whether the flags explain an exit, which a script or fork may also decide on."""
+        flags = self._library.training_settings()[-1]
+        if flags.exit_interval and iteration % flags.exit_interval == 0:
+            return True
+        seconds = time.time() - self._job_started + CLOCK_SKEW_SECONDS  # noqa: TID251
+        if flags.exit_duration_in_mins and seconds > 60 * flags.exit_duration_in_mins:
+            return True
+        return iteration in (
+            getattr(self._library.arguments(), "phase_transition_iterations", None) or ()
+        )
 
     def capture_graph(self, call: Call) -> None:
         self._listener.graph_capture_begins()
         call()
+
+
+def _is_megatrons(exit: SystemExit) -> bool:
+    """Return whether Megatron's `train` itself has exited, as at a change of the batch size."""
+    *_, (frame, _) = traceback.walk_tb(exit.__traceback__)
+    module = str(frame.f_globals.get("__name__"))
+    is_train = module.startswith("megatron.") and frame.f_code.co_name == "train"
+    # everstep repeats an exit of Megatron's that a failure has interrupted.
+    return is_train or module.startswith("everstep.")
 
 
 class MegatronLoop(TrainingLoop):

@@ -11,6 +11,7 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
 
 _FLAGS_OFF: Final = (
@@ -52,7 +53,7 @@ class SingleStep:
         # A rank reads Megatron's source after its first step, and keeps what it has parsed.
         audit.why_not_by_code(library.current().arguments())
         torch.cuda.synchronize()
-        raise Interrupted
+        unwinding.leave(Interrupted())
 
 
 def _switch_off(settings: object) -> None:

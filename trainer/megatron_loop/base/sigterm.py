@@ -1,0 +1,45 @@
+"""The script's own handler of SIGTERM, which runs when the job is told to stop."""
+
+from __future__ import annotations
+
+import signal
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import FrameType
+from typing import Final
+
+handled: Final = threading.Event()
+"""Set once the handler has been called. An exit after that does not mean that the job is done."""
+forwarded: Final = threading.Event()
+"""Set once the rank only lives on for the sake of the handler."""
+
+
+def ignore(number: int, frame: FrameType | None) -> None:
+    """Handle a signal for which the script has no handler."""
+
+
+@dataclass(frozen=True)
+class _Followed:
+    handler: Callable[[int, FrameType | None], object]
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        handled.set()
+        self.handler(number, frame)
+
+
+def follow_new_handler() -> bool:
+    """Return whether the script has installed a handler since the last call, and note its calls."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if handler is ignore or not callable(handler) or isinstance(handler, _Followed):
+        return False
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    signal.signal(signal.SIGTERM, _Followed(handler))
+    return True
+
+
+def deliver() -> None:
+    """Have the main thread run the handler, unless a cluster manager's own signal has done so."""
+    if isinstance(signal.getsignal(signal.SIGTERM), _Followed) and not handled.is_set():
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
