@@ -71,7 +71,9 @@ def warm_spare(session: Session) -> Iterator[Row]:
         return
     # The ranks wait for the warm-up, which must not count as a hang.
     patient = f"health.progress_floor_seconds={session.limit_seconds}"
-    job = _train(session, "spare", 2, [{"phase": "optimizer"}], patient, spares=1)
+    job = _train(
+        session, "spare", 2, [{"phase": "optimizer"}], patient, "megatron.warm_up=script", spares=1
+    )
     yield from _survival(job, [1])
     yield promise("the spare joins warm", any(it.warm_spares for it in job.recoveries))
 

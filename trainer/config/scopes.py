@@ -178,6 +178,7 @@ _OTHERS: Final = {
     ),
     "megatron.protection": Scope(Kind.MEGATRON),
     "megatron.recovery": Scope(Kind.MEGATRON),
+    "megatron.warm_up": Scope(Kind.MEGATRON),
     "megatron.snapshots": Scope(Kind.MEGATRON),
     "megatron.max_snapshot_overhead": Scope(Kind.MEGATRON),
     "megatron.damaged_replicas": Scope(Kind.MEGATRON),

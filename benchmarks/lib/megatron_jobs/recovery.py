@@ -84,7 +84,7 @@ def _launchers() -> dict[str, Launcher]:
     patient = [f"health.progress_{it}_seconds={LIMIT_SECONDS}" for it in ("floor", "initial")]
     restart = [*patient, "megatron.recovery=restart"]
     named = {
-        WARM_SPARE: launchers.everstep(settings=patient, spares=1),
+        WARM_SPARE: launchers.everstep(settings=[*patient, "megatron.warm_up=script"], spares=1),
         NO_SPARE: launchers.everstep(settings=patient),
         "everstep restart, cold spare": launchers.everstep(settings=restart, spares=1),
         "everstep restart, no spare": launchers.everstep(settings=restart),

@@ -18,6 +18,7 @@ SCRIPT = Path(__file__).with_name("pretrain_with_effects.py")
 OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 FLAGS = f"{SMALL} {TUNED} --global-batch-size 4 --position-embedding-type rope"
 STAGES = "--pipeline-model-parallel-size 3 --num-layers 3"
+WITH_SCRIPT = ["megatron.warm_up=script"]
 
 
 def wait_before_step_4(has_happened):
@@ -42,7 +43,13 @@ def wait_for_warm_up():
 def losing(ranks, **target):
     """The options of a job that loses a rank after its spare's warm-up."""
     faults = [kill(4, "backward", **target)]
-    return {"gpus": ranks + 1, "spares": 1, "faults": faults, "patches": [wait_for_warm_up]}
+    return {
+        "gpus": ranks + 1,
+        "spares": 1,
+        "faults": faults,
+        "patches": [wait_for_warm_up],
+        "settings": WITH_SCRIPT,
+    }
 
 
 def check_no_trace(job):
@@ -81,6 +88,15 @@ def test_a_warm_spare_takes_a_lost_rank(stock, tmp_path, flags, ranks, target):
     check_warm_spare_joined(job)
     check_same_bits(job, stock(FLAGS, flags, ranks=ranks, **OPTIONS))
     assert (tmp_path / "saved/progress.txt").read_text().count("Starting job") == 2
+
+
+@pytest.mark.chaos
+def test_by_default_a_spare_warms_up_without_the_script(stock, tmp_path, monkeypatch):
+    monkeypatch.setenv("WARM_UP_TROUBLE", "crash")
+    job = run_job(tmp_path, FLAGS, **losing(2) | {"settings": []}, **OPTIONS)
+    check_warm_spare_joined(job)
+    assert job.entries("ranks_kept")[-1]["kept_ranks"] == 1
+    check_same_bits(job, stock(FLAGS, ranks=2, **OPTIONS))
 
 
 @pytest.mark.chaos
@@ -142,7 +158,16 @@ def test_a_node_that_returns_is_warm_before_it_joins(stock, tmp_path):
     flags = SMALL, "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 12"
     faults = [kill(2, "backward", 1, heal_at_step=3)]
     patches = [treat_job_as_long, partial(wait_for_growth, 7)]
-    job = run_job(tmp_path, *flags, gpus=1, nodes=2, faults=faults, patches=patches, **OPTIONS)
+    job = run_job(
+        tmp_path,
+        *flags,
+        gpus=1,
+        nodes=2,
+        faults=faults,
+        patches=patches,
+        settings=WITH_SCRIPT,
+        **OPTIONS,
+    )
     check_warm_spare_joined(job)
     assert [len(plan["degrees"]) for plan in job.entries("plan")] == [2, 1, 2]
     reference = stock(*flags, ranks=2, **OPTIONS)
