@@ -136,6 +136,7 @@ def test_a_spare_starts_its_loggers_only_as_the_real_last_rank(tmp_path, monkeyp
 def test_a_warm_spare_joins_a_recipe_of_bridge(stock, tmp_path, has_adapters):
     given = f"peft=LoRA base={write_base(tmp_path)}" if has_adapters else ""
     check_warm_spare_joined(job := run_recipe(tmp_path, given, **losing(2, replica=1)))
+    assert job.entries("ranks_kept")[-1]["kept_ranks"] == 1
     check_same_bits(job, stock(given, ranks=2, **STOCK))
 
 
