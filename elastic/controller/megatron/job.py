@@ -27,6 +27,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
+from msgspec import structs
+
 from everstep.elastic.controller.anomalies import describe
 from everstep.elastic.controller.events import Effect, SnapshotsFound
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
@@ -406,6 +408,9 @@ class MegatronJob(Job):
         return self._checks.why_new_processes
 
     def _with_processes(self, quiesce: Quiesce, now: float) -> Quiesce:
+        is_terminated = self.ending is not None and self.ending.is_urgent
+        if quiesce.urgent and (is_terminated or quiesce.cause == self._terminations.reason):
+            quiesce = structs.replace(quiesce, after_sigterm=True)
         why_not = HURRY if quiesce.urgent and self._terminations.nodes else ""
         return self._in_place.add_to_order(quiesce, now, why_not)
 
