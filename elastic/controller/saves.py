@@ -342,7 +342,9 @@ class Saves:
             case ShardWritten():
                 return self._add_shard(report, now)
             case Finalized(checkpoint, _, size):
-                return self._complete_save(checkpoint, size, report.blocked_seconds)
+                return self._complete_save(
+                    checkpoint, size, report.blocked_seconds, report.replaces
+                )
             case SaveFailed():
                 return self._record_failed(report, now)
             case SaveSkipped(checkpoint, _, writing):
@@ -485,7 +487,11 @@ class Saves:
         return plan.first_of(checkpoint.step + 1) if plan else None
 
     def _complete_save(
-        self, checkpoint: CheckpointId, size: int, blocked_seconds: float = 0.0
+        self,
+        checkpoint: CheckpointId,
+        size: int,
+        blocked_seconds: float = 0.0,
+        replaces: tuple[int, ...] = (),
     ) -> list[Effect]:
         if checkpoint in self._complete or checkpoint in self._excluded:
             return []
@@ -507,6 +513,7 @@ class Saves:
             seconds=UNSET if save is None else save.seconds,
             stall_seconds=UNSET if save is None else save.stall_seconds,
             blocked_seconds=blocked_seconds or UNSET,
+            replaces=replaces or UNSET,
         )
         return [entry, *self._clean()]
 

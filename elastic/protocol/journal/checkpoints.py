@@ -25,6 +25,9 @@ class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint")
     blocked_seconds: float | UnsetType = UNSET
     """The time for which the save blocked Megatron's loop. The next step has it as `save_seconds`
     too, unless a failure comes between them."""
+    replaces: tuple[int, ...] | UnsetType = UNSET
+    """The earlier steps whose saves on Megatron's loop failed or were interrupted. This checkpoint
+    is kept for as long as theirs would have been."""
 
 
 class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_interval"):

@@ -48,8 +48,8 @@ def obstruct_writers():
 
     begin = Saves.begin
 
-    def begin_obstructed(saves, step):
-        begin(saves, step)
+    def begin_obstructed(saves, step, **named):
+        begin(saves, step, **named)
         for name in ("__1_0.distcp", "__1_1.distcp") * (step == 3):
             Path("saved/iter_0000004", name).mkdir(parents=True, exist_ok=True)
 

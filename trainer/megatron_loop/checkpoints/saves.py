@@ -1,6 +1,7 @@
 """A rank's checkpoint saves: which are pending, which have failed, and the retries of the last one.
 
 While the job trains, a failed save is only reported, and the controller requests another one later.
+That one then replaces it (`state.save_record`).
 """
 
 from __future__ import annotations
@@ -9,20 +10,26 @@ import sys
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
+from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.interruption import in_background
+from everstep.trainer.megatron_loop.state.kept_checkpoints import (
+    KeptCheckpoints,
+    remove_partial_non_persistent,
+)
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
@@ -51,6 +58,8 @@ class Saves:
         """The newest step for which a save was started."""
         self.unfinalized: list[int] = []
         """The steps whose saves have neither failed nor been reported as complete."""
+        self.unsaved: set[int] = set()
+        """The iterations of the script's saves that are neither complete nor replaced."""
         self.blocked_seconds: dict[int, float] = {}
         """The time for which each of these saves has blocked training."""
         self._failed: int | None = None
@@ -58,20 +67,30 @@ class Saves:
         """What the save of the step `_failed` has left."""
         self._deadline: float | None = None
         self._folder = SaveFolder(assignment.config.checkpoint.location)
+        loaded = assignment.plan.resume_step if assignment.plan.checkpoint else 0
+        self._kept = KeptCheckpoints(assignment.config.checkpoint.location, loaded)
+        self._has_retention = False
+        """Whether Megatron has shown that it deletes older checkpoints."""
         self.spike_since: Callable[[], int | None] = lambda: None
         """Returns the first step of a loss spike that is not over, if there is one."""
         self._retained = retained
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
-        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, self._is_retained))
-        hooks.attach(MostRecent(self._is_in_spike), SaveQueue())
+        tidy = self._tidy_non_persistent
+        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, tidy, self._displaced))
+        hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue())
 
-    def begin(self, step: int) -> None:
-        """Record that a save of `step` begins."""
+    def begin(self, step: int, *, is_extra: bool = False) -> None:
+        """Record that a save of `step` begins. It `is_extra` if the script has not asked for it."""
         self.newest, self._failed = step, None
         self.unfinalized.append(step)
+        iteration, interval = step + 1, _flag("save_interval")
+        if not is_extra or (interval and iteration % interval == 0):
+            self.unsaved.add(iteration)
         if self._assignment.rank == 0:
             self._folder.save_begins(step)
+            self._kept.save_begins(iteration, self.unsaved, is_extra=iteration not in self.unsaved)
+            self._tidy_non_persistent()
 
     def has_failed(self, step: int) -> bool:
         """Wait for asynchronous saves, and return whether the latest save of `step` failed."""
@@ -108,6 +127,8 @@ class Saves:
         for step in self.unfinalized if self._assignment.rank == 0 else ():
             blocked = self.blocked_seconds.get(step, 0.0)
             self._reporting.submit(self._report_checkpoint, step, blocked, self._is_in_spike())
+        newest = max(self.unfinalized, default=-1) + 1
+        self.unsaved = {iteration for iteration in self.unsaved if iteration > newest}
         self.unfinalized, self.blocked_seconds = [], {}
 
     def close(self) -> None:
@@ -116,6 +137,37 @@ class Saves:
 
     def _is_in_spike(self) -> bool:
         return self.spike_since() is not None
+
+    def _displaced(self, step: int | None, tracked: int) -> int:
+        """Return the iteration that --save-retain-interval may delete after a save, or 0."""
+        interval = _flag("save_retain_interval")
+        if not interval or self._assignment.rank:
+            # A fork may have a retention of its own.
+            return 0 if self._is_retained(tracked) else tracked
+        if step is None:
+            # Megatron would delete the last non-persistent iteration from --save itself.
+            return 0
+        self._has_retention = True
+        iteration = self._kept.displace(tracked, step + 1, interval)
+        if not iteration or self._is_retained(iteration):
+            return 0
+        self._kept.deletion_begins([iteration])
+        return iteration
+
+    def _most_recent(self, folder: str, count: int, newest: int | None) -> int:
+        assignment = self._assignment
+        if assignment.rank or not is_same_folder(folder, assignment.config.checkpoint.location):
+            return count
+        self._has_retention = True
+        return self._kept.most_recent(count, newest or self.newest + 1)
+
+    def _tidy_non_persistent(self, spared: int | None = None) -> None:
+        is_used = self._assignment.rank == 0 and _flag("non_persistent_ckpt_type") == "global"
+        if is_used and not library.current().is_saving():
+            save = self._assignment.config.checkpoint.location
+            folder = _flag("non_persistent_global_ckpt_dir") or f"{save}/{NON_PERSISTENT}"
+            if not is_same_folder(folder, save):
+                remove_partial_non_persistent(folder, spared)
 
     def _is_retained(self, iteration: int) -> bool:
         """Return whether a save must not delete the checkpoint before it, that of `iteration`."""
@@ -162,19 +214,39 @@ class Saves:
         self.unfinalized = [other for other in self.unfinalized if other != step]
         if rank == 0 and outcome == LOST:
             self._folder.save_failed(step)
+            self._kept.save_failed(step + 1)
+        elif rank == 0:
+            self._kept.save_completed(step + 1)
         # The others wait for the removal here, where no collective can time out.
         self._agree(())
 
     def _report_checkpoint(self, step: int, blocked: float, is_in_spike: bool) -> None:
-        assignment, sizes = self._assignment, list[int]()
-        self._tidy(lambda: sizes.append(self._folder.size(step)))
-        checkpoint = CheckpointId(step, assignment.plan.generation)
+        assignment, sizes, replaced = self._assignment, list[int](), list[int]()
+
+        def examine() -> None:
+            replaced.extend(self._kept.save_completed(step + 1))
+            sizes.append(self._folder.size(step))
+
+        def remove_older() -> None:
+            # A snapshot on disk or an extra checkpoint may be the last state before the spike.
+            if not is_in_spike:
+                if self._has_retention:
+                    self._kept.remove_extra(step + 1, self._retained)
+                files.remove_up_to(assignment.config.checkpoint.location, step)
+            self._kept.remove_partial()
+
+        self._tidy(examine)
+        for lost in replaced:
+            self._say(
+                f"WARNING: The save of iteration {lost} did not finish. The checkpoint of "
+                f"iteration {step + 1} replaces it, and is kept for as long as it would have been."
+            )
+        checkpoint, member = CheckpointId(step, assignment.plan.generation), assignment.spec.member
+        steps = tuple(lost - 1 for lost in replaced)
         self._link.send(
-            Finalized(checkpoint, assignment.spec.member, sum(sizes), blocked_seconds=blocked)
+            Finalized(checkpoint, member, sum(sizes), blocked_seconds=blocked, replaces=steps)
         )
-        # A snapshot on disk may be the last state from before the spike.
-        if not is_in_spike:
-            self._tidy(partial(files.remove_up_to, assignment.config.checkpoint.location, step))
+        self._tidy(remove_older)
 
     def _say(self, text: str) -> None:
         if self._assignment.rank == 0:
@@ -183,3 +255,8 @@ class Saves:
     def _tidy(self, work: Callable[[], object]) -> None:
         """Do `work` that the job can do without, and leave it behind if storage fails or stalls."""
         self._watch.interruption.wait(in_background(work, "tidying"), seconds=TIDYING_SECONDS)
+
+
+def _flag(name: str) -> Any:
+    """Return one of the job's flags, or None if this version of Megatron lacks it."""
+    return getattr(library.current().arguments(), name, None)

@@ -66,6 +66,8 @@ from everstep.trainer.megatron_loop.watch.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
+UNSAVED = "unsaved iterations"
+"""The key of `Saves.unsaved` among a snapshot's values."""
 AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""
 
@@ -126,7 +128,7 @@ class Steps:
         resources.callback(self._saves.close)
         self._saves.spike_since = lambda: self._reports.spike_since
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
-        self._is_between_steps = False
+        self._is_between_steps = self._is_own_save = False
         self._can_read_state = True
         self._is_loading = self._has_begun = False
         self._own = OwnState(self.do_without_snapshots)
@@ -186,6 +188,7 @@ class Steps:
             if not assignment.snapshots.folder:
                 self._reports.add_save(index.save_seconds)
             self._owes_checkpoint = index.owes_checkpoint
+            self._saves.unsaved = set(self._resume.values.get(UNSAVED, ()))
             if index.owes_checkpoint:
                 hooks.attach(FinishedData())
         check_load(assignment, state.iteration)
@@ -325,7 +328,7 @@ class Steps:
             if self._snapshots is not None and self._can_read_state:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
-            self._saves.begin(step)
+            self._saves.begin(step, is_extra=self._is_own_save)
             yield
         seconds = self._saves.blocked_seconds[step] = self._assignment.spec.clock.now() - began
         self._reports.add_save(seconds)
@@ -351,7 +354,7 @@ class Steps:
         needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
-            self._loop.save()
+            self._save()
         if is_last or EXIT in agreed:
             if self._reruns.has_policy:
                 self._exchange_metrics("last step")
@@ -403,6 +406,8 @@ class Steps:
         state = self._state
         owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
         tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
+        if self._saves.unsaved:
+            values[UNSAVED] = sorted(self._saves.unsaved)
         self._own.add_to(values, tensors)
         unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
         return SmallState(state.position, tensors, values, unreported, owes, save_seconds)
@@ -486,10 +491,18 @@ class Steps:
 
     # Checkpoints, and the end.
 
+    def _save(self) -> None:
+        """Save a checkpoint at a time that the script has not chosen."""
+        self._is_own_save = True
+        try:
+            self._loop.save()
+        finally:
+            self._is_own_save = False
+
     def _save_if_owed(self) -> None:
         if self._owes_checkpoint or self._assignment.snapshots.saves_first:
             self._owes_checkpoint = False
-            self._loop.save()
+            self._save()
 
     def loop_exits(self) -> None:
         """Secure the checkpoint with which the job exits early."""
@@ -522,7 +535,7 @@ class Steps:
             self.commit_now()
         else:
             self.commit_pending()
-        self._saves.retry(self._done, self._loop.save)
+        self._saves.retry(self._done, self._save)
         self._is_retrying = False
 
     def _finalize(self) -> None:

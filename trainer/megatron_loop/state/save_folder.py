@@ -49,19 +49,20 @@ class _Replacement(io.BytesIO):
 
 
 @contextmanager
-def atomic_trackers(is_retained: Callable[[int], bool] | None = None) -> Iterator[None]:
+def atomic_trackers(displaced: Callable[[int], int] | None = None) -> Iterator[None]:
     """Replace the files that name the newest checkpoint atomically, within the `with` block.
 
     Megatron truncates them first, so a failed write would leave no checkpoint that it can find.
-    Its retention deletes the iteration that it reads there, so it reads 0 if that `is_retained`.
+    Its retention deletes the iteration that it reads there, so it reads what `displaced` returns
+    for the tracked one, which is 0 to delete nothing.
     """
     plain_open = open
 
     def open_file(file: Any, mode: str = "r", *more: Any, **named: Any) -> Any:
         name = Path(file).name if isinstance(file, str | Path) else ""
-        if is_retained and (name, mode) == (TRACKER, "r"):
+        if displaced and (name, mode) == (TRACKER, "r"):
             text = Path(file).read_text(encoding="utf-8")
-            return io.StringIO("0" if text.strip().isdecimal() and is_retained(int(text)) else text)
+            return io.StringIO(str(displaced(int(text))) if text.strip().isdecimal() else text)
         if mode not in ("w", "wb") or name not in (TRACKER, TRAIN_STATE):
             return plain_open(file, mode, *more, **named)
         content = _Replacement(Path(file).resolve())

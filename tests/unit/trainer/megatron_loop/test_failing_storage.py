@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from contextlib import contextmanager
+from functools import partial
 from unittest.mock import MagicMock, Mock, patch
 
 import pytest
@@ -27,6 +28,11 @@ from everstep.trainer.megatron_loop.metrics.loggers import Loggers
 from everstep.trainer.megatron_loop.state.save_folder import SaveFolder, atomic_trackers
 
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@pytest.fixture(autouse=True)
+def flags(monkeypatch):
+    monkeypatch.setattr(saves, "_flag", {"save_retain_interval": 100}.get)
 
 
 @contextmanager
@@ -90,7 +96,8 @@ def test_a_tracker_keeps_its_content_if_it_cannot_be_written(tmp_path, name, wri
 @pytest.mark.parametrize(("retained", "seen"), [(None, "4"), (2, "4"), (4, "0")])
 def test_megatrons_retention_does_not_see_the_retained_iteration(tmp_path, retained, seen):
     (tmp_path / TRACKER).write_text("4")
-    with atomic_trackers({retained}.__contains__), open(tmp_path / TRACKER) as file:  # noqa: PTH123
+    hiding = atomic_trackers(lambda tracked: 0 if tracked == retained else tracked)
+    with hiding, open(tmp_path / TRACKER) as file:  # noqa: PTH123
         assert file.read() == seen
 
 
@@ -132,7 +139,7 @@ def only_rank(tmp_path, monkeypatch):
     monkeypatch.setattr(saves, "FIRST_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(saves.library.Library, "is_saving", lambda _: False)
     monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
-    assignment = Mock(rank=0, **{"spec.clock.now.return_value": 0})
+    assignment = Mock(rank=0, plan=Mock(checkpoint=None), **{"spec.clock.now.return_value": 0})
     assignment.config.checkpoint = Mock(location=str(tmp_path), timeout_seconds=60)
     (own := saves.Saves(assignment, Mock(), MagicMock(), Mock())).begin(3)
     (folder := tmp_path / "iter_0000004/mp_rank_00").mkdir(parents=True)
@@ -165,26 +172,31 @@ def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, s
     monkeypatch.setattr(saves.hooks, "attach", attach := Mock())
     monkeypatch.setattr(saves, "in_background", lambda work, _: work())
     monkeypatch.setattr(saves.files, "remove_up_to", remove_snapshots := Mock())
-    assignment = Mock(rank=0, **{"config.checkpoint.location": str(tmp_path)})
+    assignment = Mock(
+        rank=0, plan=Mock(checkpoint=None), **{"config.checkpoint.location": str(tmp_path)}
+    )
     own = saves.Saves(assignment, Mock(), Mock(), Mock())
     own.spike_since = lambda: spike_since
     (tmp_path / TRACKER).write_text("4")
     own.begin(7)
-    with atomic_trackers(errors.call_args.args[-1]), open(tmp_path / TRACKER) as file:  # noqa: PTH123
+    displaced = partial(errors.call_args.args[-1], 7)
+    with atomic_trackers(displaced), open(tmp_path / TRACKER) as file:  # noqa: PTH123
         assert file.read() == seen
-    attach.call_args.args[0].delete_older(most_recent_k := Mock())
+    attach.call_args.args[0].delete_older(most_recent_k := Mock(arguments={}))
     own.report_finalized()
     own.close()
     assert remove_snapshots.called == most_recent_k.called == (spike_since is None)
 
 
-def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(monkeypatch):
+def test_a_checkpoint_is_reported_and_the_rank_leaves_while_storage_stalls(tmp_path, monkeypatch):
     answers, link = threading.Event(), Mock()
     monkeypatch.setattr(saves, "SaveErrors", Mock())
     monkeypatch.setattr(saves, "TIDYING_SECONDS", 0.0)
     monkeypatch.setattr(SaveFolder, "size", lambda *_: answers.wait())
     monkeypatch.setattr(saves.files, "remove_up_to", lambda *_: answers.wait())
-    own = saves.Saves(Mock(rank=0), link, Mock(), Mock())
+    own = saves.Saves(
+        Mock(rank=0, **{"config.checkpoint.location": str(tmp_path)}), link, Mock(), Mock()
+    )
     own.unfinalized = [3]
     own.report_finalized()
     own.close()

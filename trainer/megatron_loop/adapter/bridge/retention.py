@@ -1,4 +1,4 @@
-"""Keeps Bridge's `most_recent_k` from deleting the checkpoints from before a loss spike."""
+"""Keeps Bridge's `most_recent_k` from deleting checkpoints that the job or its user still needs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,22 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
 class MostRecent:
-    """Postpones the deletion of old checkpoints to the first save after the spike."""
+    """Postpones deletions during a loss spike, and leaves everstep's own saves out of the count.
 
-    def __init__(self, is_in_spike: Callable[[], bool]) -> None:
-        self._is_in_spike = is_in_spike
+    `widen` gets a directory, Bridge's count and the newest iteration that Bridge considers, if it
+    names one. It returns the number of checkpoints to leave.
+    """
+
+    def __init__(
+        self, is_in_spike: Callable[[], bool], widen: Callable[[str, int, int | None], int]
+    ) -> None:
+        self._is_in_spike, self._widen = is_in_spike, widen
 
     def delete_older(self, call: Call) -> None:
-        if not self._is_in_spike():
-            call()
+        if self._is_in_spike():
+            return
+        given = call.arguments
+        if count := given.get("leave_ckpt_num"):
+            folder, newest = str(given["save_dir"]), given.get("max_iteration")
+            given["leave_ckpt_num"] = self._widen(folder, count, newest)
+        call()

@@ -23,8 +23,9 @@ class SaveErrors:
 
     All ranks call `failed` with the save's step and with the error that they saw, if any. The step
     is None if the loss is not a regular checkpoint, but a non-persistent one or the progress log.
-    The context `writing` is entered for each part of a save that blocks training. No save deletes
-    the checkpoint of an iteration that `is_retained`.
+    The context `writing` is entered for each part of a save that blocks training. A non-persistent
+    save first calls `non_persistent_begins` with its iteration. `displaced` gets a save's step and
+    the tracked iteration, and returns the iteration that retention may delete, or 0.
     """
 
     def __init__(
@@ -32,11 +33,11 @@ class SaveErrors:
         agree: Agree,
         failed: Callable[[int | None, str | None], None],
         writing: Callable[[], AbstractContextManager[None]],
-        is_retained: Callable[[int], bool],
+        non_persistent_begins: Callable[[int], None],
+        displaced: Callable[[int | None, int], int],
     ) -> None:
-
         self._agree, self._failed, self._writing = agree, failed, writing
-        self._trackers = partial(atomic_trackers, is_retained)
+        self._non_persistent_begins, self._displaced = non_persistent_begins, displaced
         self._write: JointWrite | None = None
         self._step: int | None = None
         self._is_loops_save = self._is_scheduled = False
@@ -58,8 +59,11 @@ class SaveErrors:
         is_regular = not call.arguments.get("non_persistent_ckpt")
         self._step = self._library.iteration(call) - 1 if is_regular else None
         self._is_scheduled = False
+        if not is_regular:
+            with self._writing():
+                self._non_persistent_begins(self._library.iteration(call))
         # An asynchronous save writes no tracker yet, and pickles `open` for its writer process.
-        with nullcontext() if self._library.arguments().async_save else self._trackers():
+        with nullcontext() if self._library.arguments().async_save else self._trackers(self._step):
             # Bridge exports weights after it has scheduled a save, which may still succeed.
             is_written = self._attempt(call, lambda: None if self._is_scheduled else self._step)
         if not is_written:
@@ -75,7 +79,7 @@ class SaveErrors:
         parts = list(request.finalize_fns)
 
         def finalize() -> None:
-            with self._trackers():
+            with self._trackers(step):
                 self._attempt(lambda: [part() for part in parts], lambda: step)
 
         request.finalize_fns[:] = [finalize]
@@ -84,6 +88,9 @@ class SaveErrors:
 
     def log_progress(self, call: Call) -> None:
         self._attempt(call, lambda: None)
+
+    def _trackers(self, step: int | None) -> AbstractContextManager[None]:
+        return atomic_trackers(partial(self._displaced, step))
 
     def _attempt(self, work: Callable[[], object], step: Callable[[], int | None]) -> bool:
         # An asynchronous save may have to finalize the previous one, to reuse its memory.

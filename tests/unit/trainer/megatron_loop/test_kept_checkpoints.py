@@ -1,0 +1,158 @@
+"""Which checkpoints remain after saves that fail, and after those that only everstep asks for."""
+
+import shutil
+from argparse import Namespace
+from unittest.mock import MagicMock, Mock
+
+import pytest
+import torch
+
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, folder_of, iterations
+from everstep.trainer.megatron_loop.checkpoints import saves
+from everstep.trainer.megatron_loop.state.kept_checkpoints import RECORD
+
+
+class Job:
+    """The saves of one rank, with a stand-in for Megatron's writes and retention."""
+
+    def __init__(self, folder):
+        self.folder, self.link = folder, Mock()
+        self.flags = Namespace(save_interval=5, save_retain_interval=10, most_recent_k=None)
+        self.start()
+
+    def start(self):
+        assignment = Mock(rank=0, **{"plan.checkpoint": None})
+        assignment.config.checkpoint.location = str(self.folder)
+        self.saves = saves.Saves(assignment, self.link, MagicMock(), Mock())
+
+    def resume_from_snapshot(self):
+        unsaved = self.saves.unsaved
+        self.start()
+        self.saves.unsaved = unsaved
+
+    def begin(self, iteration):
+        self.saves.begin(iteration - 1, is_extra=iteration % 5 != 0)
+        (folder_of(self.folder, iteration) / "mp_rank_00").mkdir(parents=True, exist_ok=True)
+
+    def finish(self, iteration, delete=shutil.rmtree):
+        torch.save({}, folder_of(self.folder, iteration) / "mp_rank_00/model_optim_rng.pt")
+        tracker, deleted = self.folder / TRACKER, []
+        if (interval := self.flags.save_retain_interval) and tracker.exists():
+            previous = self.saves._displaced(iteration - 1, int(tracker.read_text()))
+            deleted = [previous] if previous % interval and previous != iteration else []
+        tracker.write_text(str(iteration))
+        if count := self.flags.most_recent_k:
+            left = self.saves._most_recent(str(self.folder), count, None)
+            deleted = iterations(self.folder)[:-left]
+        for each in deleted:
+            delete(folder_of(self.folder, each))
+
+    def save(self, *numbers):
+        for iteration in numbers:
+            self.begin(iteration)
+            self.finish(iteration)
+            self.saves.report_finalized()
+        return iterations(self.folder)
+
+    @property
+    def substitutes(self):
+        reports = (call.args[0] for call in self.link.send.call_args_list)
+        named = (it for it in reports if getattr(it, "replaces", ()))
+        return {it.checkpoint.step + 1: [step + 1 for step in it.replaces] for it in named}
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    at_once = Mock(submit=lambda work, *given: work(*given))
+    monkeypatch.setattr(saves, "ThreadPoolExecutor", lambda *_: at_once)
+    monkeypatch.setattr(saves, "in_background", lambda work, _: work())
+    monkeypatch.setattr(saves.hooks, "attach", Mock())
+    monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
+    monkeypatch.setattr(saves.library.Library, "is_saving", lambda _: False)
+    monkeypatch.setattr(saves.library.Library, "arguments", lambda _: made.flags)
+    return (made := Job(tmp_path))
+
+
+def test_the_substitute_of_a_permanent_checkpoint_is_named_and_outlasts_a_restart(job, capsys):
+    job.save(5)
+    for interrupted in 10, 12:
+        job.begin(interrupted)
+        job.resume_from_snapshot()
+    assert job.save(13) == [13]
+    job.start()
+    assert job.save(15, 20, 25) == [13, 20, 25]
+    assert job.substitutes == {13: [10]}
+    assert "iteration 13 replaces it" in capsys.readouterr().err
+
+
+def test_the_substitute_of_a_rolling_checkpoint_is_deleted_in_its_turn(job):
+    job.begin(5)
+    job.resume_from_snapshot()
+    assert job.save(7, 10) == [10]
+
+
+def test_a_save_that_ended_after_the_snapshot_needs_no_substitute(job):
+    job.begin(10)
+    job.finish(10)
+    job.resume_from_snapshot()
+    assert job.save(13, 15) == [10, 15] and not job.substitutes
+
+
+@pytest.mark.parametrize(("fails", "kept"), [(True, [15, 20]), (False, [10, 20])])
+def test_an_overlapping_save_is_a_substitute_only_if_the_earlier_one_fails(job, fails, kept):
+    job.save(5)
+    job.begin(10)
+    job.begin(15)
+    if fails:
+        job.saves._record_failure(9, "No space left")
+    else:
+        job.finish(10)
+    job.finish(15)
+    job.saves.report_finalized()
+    assert job.save(20) == kept
+
+
+def test_a_new_start_removes_partial_saves_and_deletions_but_no_other_directory(job):
+    job.save(5)
+    job.begin(10)
+    job.finish(10, delete=lambda folder: shutil.rmtree(folder / "mp_rank_00"))
+    job.begin(12)
+    folder_of(job.folder, 3).mkdir()
+    job.start()
+    assert job.save(15) == [3, 10, 15]
+
+
+@pytest.mark.parametrize(
+    ("interval", "count", "between", "afterwards"),
+    [
+        (10, None, [10, 15, 17], [10, 20]),
+        (None, 1, [15, 17], [20]),
+        (None, 3, [5, 10, 15, 17], [10, 15, 20]),
+        (None, None, [5, 10, 15, 16, 17], [5, 10, 15, 16, 17, 20]),
+    ],
+)
+def test_extra_saves_displace_none_of_the_scripts(job, interval, count, between, afterwards):
+    job.flags.save_retain_interval, job.flags.most_recent_k = interval, count
+    assert job.save(5, 10, 15, 16, 17) == between
+    job.start()
+    assert job.save(20) == afterwards
+
+
+def test_a_damaged_record_does_not_stop_saves(job):
+    job.save(5)
+    (job.folder / RECORD).write_text("{")
+    job.start()
+    assert job.save(10) == [10]
+
+
+def test_a_partial_non_persistent_checkpoint_is_removed(job):
+    job.flags.non_persistent_ckpt_type, rolling = "global", job.folder / "non_persistent"
+    for iteration in 2, 4:
+        folder_of(rolling, iteration).mkdir(parents=True)
+    (folder_of(rolling, 2) / "metadata.json").touch()
+    job.save(5)
+    assert iterations(rolling) == [2]
+
+
+def test_a_non_persistent_save_deletes_no_regular_checkpoint(job):
+    assert job.saves._displaced(None, 7) == 0

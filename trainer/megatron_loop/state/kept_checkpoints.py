@@ -1,0 +1,186 @@
+"""Keeps the `SaveRecord` in --save, and removes partial and outdated extra checkpoints by it.
+
+Only rank 0 does this. The record outlasts the job, so a later start finishes what this one began.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from everstep.elastic.checkpoint.megatron_tracker import (
+    folder_of,
+    iterations,
+    latest_iteration,
+    replace_tracker,
+    tracked_iteration,
+)
+from everstep.trainer.megatron_loop.state.save_record import SaveRecord
+from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
+
+RECORD: Final = "everstep/saves.json"
+
+
+class KeptCheckpoints:
+    """The checkpoints in `location`, by iteration. The job has resumed from that of `loaded`.
+
+    Any thread may call the methods, and none raises OSError.
+    """
+
+    def __init__(self, location: str, loaded: int = 0) -> None:
+        self._location, self._loaded = location, loaded
+        self._record, self._lock = SaveRecord(), threading.Lock()
+        self._stored: bytes | None = None
+        """The record as it is on disk, or None until that could be read."""
+        self._written: set[int] = set()
+        """The checkpoints that this plan has completed, even if it could not write the tracker."""
+        self._busy: set[int] = set()
+        """The directories that Megatron is writing or deleting under this plan."""
+
+    def save_begins(self, iteration: int, unsaved: Collection[int], *, is_extra: bool) -> None:
+        """Record a save. `unsaved` has the script's saves that are not known to be complete."""
+        with self._editing() as record:
+            self._busy.add(iteration)
+            self._written.discard(iteration)
+            unsaved = set(unsaved) - self._written
+            with suppress(OSError):
+                tracked = tracked_iteration(self._location) or 0
+                # A save may have ended between the snapshot that lists it and the failure.
+                unsaved = [it for it in unsaved if it >= tracked and not self._is_whole(it)]
+                exists = stored_at(folder_of(self._location, iteration)).is_complete
+                if exists:
+                    is_extra = is_extra and iteration in record.extra
+                else:
+                    record.forget(iteration)
+                # Any other checkpoint in this directory may be another run's.
+                if not exists or iteration == tracked:
+                    record.unfinished.add(iteration)
+            record.begin(iteration, unsaved, is_extra=is_extra)
+        self.remove_partial()
+
+    def save_completed(self, iteration: int) -> list[int]:
+        """Record a complete checkpoint, and return the saves that it replaces."""
+        with self._editing() as record:
+            self._busy.discard(iteration)
+            self._written.add(iteration)
+            record.unfinished.discard(iteration)
+            return record.complete(iteration)
+
+    def save_failed(self, iteration: int) -> None:
+        """Record that no rank writes to a directory any more."""
+        with self._lock:
+            self._busy.discard(iteration)
+
+    def displace(self, tracked: int, saved: int, retain_interval: int | None) -> int:
+        """Return the checkpoint that --save-retain-interval may delete after a save, or 0."""
+        with self._editing() as record:
+            displaced = record.displace(tracked, saved)
+            if self._stored is None or record.is_permanent(displaced, retain_interval):
+                return 0
+            return displaced
+
+    def most_recent(self, count: int, newest: int) -> int:
+        """Return how many directories up to `newest` hold `count` of the script's checkpoints."""
+        self.save_completed(newest)
+        try:
+            found = [each for each in iterations(self._location) if each <= newest]
+        except OSError:
+            return sys.maxsize
+        with self._editing() as record:
+            older = record.beyond_most_recent(found, count) if self._stored else []
+        self.deletion_begins(older)
+        return max(count, len(found) - len(older))
+
+    def deletion_begins(self, deleted: Collection[int]) -> None:
+        """Record that Megatron deletes checkpoints, which a failure may cut short."""
+        with self._editing() as record:
+            self._busy.update(deleted)
+            record.unfinished.update(deleted)
+
+    def remove_extra(self, before: int, spared: int | None) -> None:
+        """Remove the extra checkpoints that the one of iteration `before` has made needless."""
+        with self._editing() as record:
+            record.extra -= {spared}
+            outdated = {each for each in record.extra - self._busy if each < before}
+        for iteration in outdated:
+            with suppress(OSError):
+                self._remove(iteration)
+
+    def remove_partial(self) -> None:
+        """Remove what interrupted saves and deletions have left."""
+        with self._editing() as record:
+            doubtful = sorted(record.unfinished - self._busy)
+        for iteration in doubtful:
+            with suppress(OSError):
+                if self._is_whole(iteration):
+                    with self._editing() as record:
+                        record.unfinished.discard(iteration)
+                elif iteration != latest_iteration(self._location) and self._remove(iteration):
+                    _say_removed(folder_of(self._location, iteration))
+
+    def _is_whole(self, iteration: int) -> bool:
+        # A save writes the tracker last. Before that, any file may still be missing.
+        is_named = iteration <= max(latest_iteration(self._location) or 0, self._loaded)
+        folder = folder_of(self._location, iteration)
+        return is_named and stored_at(folder).is_complete and looks_whole(folder)
+
+    def _remove(self, iteration: int) -> bool:
+        folder = folder_of(self._location, iteration)
+        # As for Megatron, a link is the user's way to protect a checkpoint.
+        removes = folder.exists() and not folder.is_symlink() and iteration not in self._busy
+        if removes:
+            shutil.rmtree(folder)
+        with self._editing() as record:
+            if iteration not in self._busy:
+                record.forget(iteration)
+        return removes
+
+    @contextmanager
+    def _editing(self) -> Iterator[SaveRecord]:
+        """Yield the record, and store it. While storage fails, changes wait for the next call."""
+        path = Path(self._location, RECORD)
+        with self._lock:
+            if self._stored is None:
+                with suppress(OSError):
+                    self._read(path)
+            yield self._record
+            content = msgspec.json.encode(self._record)
+            if self._stored not in (None, content):
+                with suppress(OSError):
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    replace_tracker(path, content)
+                    self._stored = content
+
+    def _read(self, path: Path) -> None:
+        record, stored = self._record, SaveRecord()
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            stored = msgspec.json.decode(path.read_bytes(), type=SaveRecord)
+        self._stored = msgspec.json.encode(stored)
+        record.substitutes = stored.substitutes | record.substitutes
+        record.extra |= stored.extra - self._busy
+        record.unfinished |= stored.unfinished
+        record.before_extra = record.before_extra or stored.before_extra
+
+
+def remove_partial_non_persistent(location: str, spared: int | None) -> None:
+    """Remove the partial non-persistent checkpoints, while none but `spared` is being written.
+
+    Megatron keeps the newest directories there, and would delete a checkpoint in favor of these.
+    """
+    with suppress(OSError):
+        for iteration in set(iterations(location)) - {spared, latest_iteration(location)}:
+            folder = folder_of(location, iteration)
+            if not stored_at(folder).is_complete:
+                shutil.rmtree(folder)
+                _say_removed(folder)
+
+
+def _say_removed(folder: Path) -> None:
+    print(f"everstep: Removed {folder}, which a failure had left incomplete.", file=sys.stderr)
