@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
 from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
+from everstep.trainer.megatron_loop.adapter.inputs import feature as inputs
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import MEGATRON_LM_GUESTS, REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
@@ -45,9 +46,11 @@ def in_order() -> tuple[Feature, ...]:
     if isinstance(library.current(), Bridge):
         layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]
         loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
+        same_inputs = inputs.BRIDGE_SAME_INPUTS
     else:
         layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
         loop = [steps.MEGATRON_LM]
+        same_inputs = inputs.SAME_INPUTS
     return (
         *steps.WORKAROUNDS,
         steps.DATA_INDEXES,
@@ -74,6 +77,9 @@ def in_order() -> tuple[Feature, ...]:
         steps.HANG_DETECTION,
         steps.STRAGGLER_DETECTION,
         steps.SCHEDULE_ARGUMENT,
+        # This sees the script's flags before any other hook has adapted them to the plan.
+        same_inputs,
+        inputs.PLANNED_WORLD,
     )
 
 

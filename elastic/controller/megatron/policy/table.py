@@ -129,6 +129,11 @@ def _write_snapshot(case: Case) -> Decision | None:
     return Decision()
 
 
+def _halt_if_refused(case: Case) -> Decision | None:
+    _, _, reason = case.latest.error.text.partition(".MustNotTrain: ")
+    return Decision(Response.HALT, reason) if reason else None
+
+
 def _halt_at_limit(case: Case) -> Decision | None:
     most = max(case.job.limits.max_recoveries, case.job.limits.max_restarts)
     if case.job.recoveries < most:
@@ -266,6 +271,12 @@ TABLE: Final = (
         f"Try up to {SAVE_ATTEMPTS} times, but not after an exception or a repeated error. Then "
         "write the snapshot to disk instead.",
         _write_snapshot,
+    ),
+    Row(
+        "The script ignores `RANK` or `WORLD_SIZE`, or its "
+        "[inputs were edited](updates.md#edits-without-an-update) and cannot be put back.",
+        "Save and halt.",
+        _halt_if_refused,
     ),
     Row(
         "The job has had `health.max_recoveries` recoveries, and at least `--max-restarts`.",

@@ -1,0 +1,49 @@
+"""What everstep uses of Megatron to check a rank's world, flags and data sets."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
+from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
+from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
+
+_BUILDER = "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
+_NAME = "keeping the flags and data of the start"
+_WITHOUT = "A recovery adopts edits of the files that the script reads."
+_OF_BOTH_LOOPS: Final = {
+    f"{_BUILDER}.build?": SameInputs.build_datasets,
+    "build_pretraining_data_loader(dataset)?": SameInputs.build_loader,
+    "train": SameInputs.train,
+}
+
+SAME_INPUTS: Final = Feature(
+    _NAME,
+    _WITHOUT,
+    hooks={
+        SameInputs: {
+            VALIDATE: SameInputs.validate,
+            "setup_model_and_optimizer": SameInputs.set_up,
+            **_OF_BOTH_LOOPS,
+        }
+    },
+)
+
+BRIDGE_SAME_INPUTS: Final = Feature(
+    _NAME,
+    _WITHOUT,
+    hooks={SameInputs: {bridge_config.VALIDATE: SameInputs.validate_bridge, **_OF_BOTH_LOOPS}},
+)
+
+PLANNED_WORLD: Final = Feature(
+    "checking the ranks' world",
+    without="A script that ignores RANK and WORLD_SIZE goes unnoticed.",
+    hooks={
+        PlannedWorld: {
+            "torch.distributed:init_process_group(rank?, world_size?)": PlannedWorld.join,
+            "setup_model_and_optimizer": PlannedWorld.set_up,
+        }
+    },
+)
