@@ -91,6 +91,22 @@ def annealed_argument():
         return log(*given, **named)
 
 
+def reduced_for_logging():
+    @wrap(training, "train")
+    def _(train, forward_step, *given, **named):
+        def forward(*more):
+            output, loss_function = forward_step(*more)
+
+            def reduced(losses):
+                loss, tokens, report = loss_function(losses)
+                torch.distributed.all_reduce(report["lm loss"], group=mpu.get_data_parallel_group())
+                return loss * 1, tokens, report
+
+            return output, reduced
+
+        return train(forward, *given, **named)
+
+
 def tokens_of_all_replicas():
     @wrap(training, "train")
     def _(train, forward_step, *given, **named):

@@ -290,6 +290,12 @@ def test_a_job_that_cannot_shrink_is_refused_before_it_trains(tmp_path):
 
 
 @pytest.mark.chaos
+def test_a_loss_that_is_reduced_for_the_log_leaves_out_dummy_microbatches(tmp_path):
+    job = Job("--habit=reduced_for_logging", script=FORKED)
+    assert_same_training(job.run_full(tmp_path / "full"), job.run_fewer(tmp_path / "fewer"))
+
+
+@pytest.mark.chaos
 def test_the_audit_finds_a_loss_that_depends_on_other_replicas(tmp_path):
     with pytest.raises(StockFailed, match="the loss function calls all_reduce across replicas"):
         Job("--habit=tokens_of_all_replicas", fewer=1, script=FORKED).run_fewer(tmp_path)

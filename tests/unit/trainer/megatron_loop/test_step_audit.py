@@ -5,8 +5,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+import torch
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, padding
 
 RIGHT = audit.Audit(
     counts_batches=True,
@@ -68,5 +69,53 @@ def test_a_group_across_tp2_replicas_is_recognized_by_its_members(
     monkeypatch.setattr(audit.dist, "get_world_size", lambda: 2 * replicas)
     monkeypatch.setattr(audit.dist, "all_reduce", lambda tensor, group: None)
     found, group = replace(RIGHT), SimpleNamespace(group_desc=name, ranks=members)
-    found.watch_loss(lambda: audit.dist.all_reduce(None, group=group))
+
+    def loss_function(tokens):
+        audit.dist.all_reduce(tokens, group=group)
+        return torch.ones(()), tokens, {}
+
+    found.watch_loss(loss_function, torch.ones(()))
     assert any(found.problems()) == is_across
+
+
+@pytest.fixture
+def with_peer(monkeypatch):
+    """Another replica adds 3 in each all-reduce."""
+    monkeypatch.setattr(audit, "joins_replicas", lambda _: True)
+    monkeypatch.setattr(audit.dist, "all_reduce", lambda tensor: tensor.add_(3))
+
+
+@pytest.mark.parametrize(
+    ("ending", "reaches_gradient"),
+    [
+        (lambda loss, total: (loss * 2, {"loss": total[0] / total[1]}), False),
+        (lambda loss, total: (loss, {"logged": total[0].item(), "own": loss.detach()}), False),
+        (lambda loss, total: (loss / total[1], {}), True),
+        (lambda loss, total: (loss.div_(total[1]), {}), True),
+        (lambda loss, total: (loss / total.tolist()[1], {}), True),
+        (lambda loss, total: (loss * (0 if total[0] > 9 else 1), {}), True),
+        (lambda loss, total: (loss, total[1].int(), {}), True),
+        (lambda loss, total: (loss, int(total[1]), {}), True),
+    ],
+)
+def test_only_a_collective_that_reaches_the_gradient_is_a_problem(
+    with_peer, ending, reaches_gradient
+):
+    def loss_function():
+        loss = torch.ones(2, requires_grad=True).sum()
+        audit.dist.all_reduce(total := torch.stack([loss.detach(), torch.ones(())]))
+        return ending(loss, total)
+
+    found = replace(RIGHT)
+    for _ in range(2):
+        found.watch_loss(loss_function)
+    assert any(found.problems()) == reaches_gradient
+
+
+def test_a_dummy_microbatch_adds_nothing_to_a_pair_that_the_script_sums(with_peer):
+    def loss_function(loss):
+        audit.dist.all_reduce(summed := torch.ones(2))
+        return loss, {"summed": summed, "own": torch.ones(2)}
+
+    _, report = padding._padding_loss(loss_function, torch.ones(()))
+    assert (report["summed"].tolist(), report["own"].tolist()) == ([3, 3], [0, 0])

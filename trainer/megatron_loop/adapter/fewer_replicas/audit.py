@@ -8,16 +8,25 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 from unittest.mock import patch
 
 import torch.distributed as dist
+from torch import Tensor
 
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import Dependence, storages_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 
-_COLLECTIVES: Final = ("all_reduce", "all_gather", "all_gather_into_tensor", "all_gather_object")
+_COLLECTIVES: Final = {
+    "all_reduce": "tensor",
+    "all_gather": "tensor_list",
+    "all_gather_into_tensor": "output_tensor",
+    "all_gather_object": "object_list",
+}
+"""The parameter that receives each one's result."""
 
 current: Audit | None = None
 """The audit of this plan, or None if the job has its original size."""
@@ -51,7 +60,9 @@ class Audit:
     """The batches that were read from each iterator."""
     has_weighted: bool = False
     collective: str = ""
-    """A collective among replicas that the loss function has called."""
+    """A collective among replicas on whose result the loss or its number of tokens depends."""
+    _dependence: Dependence = field(default_factory=Dependence, init=False)
+    _allows_collectives: bool = field(default=False, init=False)
 
     def problems(self) -> Iterator[str]:
         """Yield each difference between the two, as a clause."""
@@ -80,32 +91,48 @@ class Audit:
         if self.collective:
             yield (
                 f"the loss function calls {self.collective} across replicas, which now run other "
-                "microbatches together; report losses as pairs of a sum and a count"
+                "microbatches together, and its loss or tokens depend on the result; return the "
+                "local sum and count, and use --calculate-per-token-loss"
             )
 
     def watch_loss(self, loss_function: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        """Call the script's loss function, and note any collective among replicas."""
-        watched = {name: self._watched(name) for name in _COLLECTIVES}
-        with patch.multiple(dist, **watched):
-            return loss_function(*given, **named)
+        """Call the script's loss function, and note any collective that reaches its gradient."""
+        dependence = self._dependence
+        dependence.in_python = ""
+
+        def note(name: str, call: Call) -> Any:
+            if not self._allows_collectives and joins_replicas(call.arguments.get("group")):
+                # Most loss functions have no such collective, and run undisturbed.
+                if not (dependence.marks or dependence.in_python):
+                    following.enter_context(dependence)
+                if storages_of(output := call.arguments.get(_COLLECTIVES[name])):
+                    dependence.mark(output, name)
+                else:
+                    dependence.in_python = name
+            return call()
+
+        watched = {name: wrap(getattr(dist, name), partial(note, name)) for name in _COLLECTIVES}
+        with patch.multiple(dist, **watched), ExitStack() as following:
+            if dependence.marks:  # The script may have kept a result of an earlier microbatch.
+                following.enter_context(dependence)
+            result = loss_function(*given, **named)
+        # The last value is the report for the log.
+        for term in result[:-1] if isinstance(result, tuple | list) else [result]:
+            mark = dependence.mark_of(term) if isinstance(term, Tensor) else dependence.in_python
+            self.collective = self.collective or mark
+        return result
 
     @contextmanager
     def allowing_collectives(self) -> Iterator[None]:
         """Ignore the collectives of the `with` block, whose inputs everstep has weighted."""
-        earlier = self.collective
-        yield
-        self.collective = earlier
-
-    def _watched(self, name: str) -> Any:
-        def note(call: Call) -> Any:
-            if _joins_replicas(call.arguments.get("group")):
-                self.collective = name
-            return call()
-
-        return wrap(getattr(dist, name), note)
+        self._allows_collectives = True
+        try:
+            yield
+        finally:
+            self._allows_collectives = False
 
 
-def _joins_replicas(group: Any) -> bool:
+def joins_replicas(group: Any) -> bool:
     """Return whether a group has ranks of several replicas, or may have at the job's full size."""
     from megatron.core import parallel_state
 

@@ -21,10 +21,13 @@ import torch
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 
 _MARK = "everstep_is_padding"
 """The attribute that marks the outputs of a dummy microbatch for its backward pass."""
+_NEGLIGIBLE = 2.0**-40
+"""A weight that vanishes in any sum with a real microbatch, but causes no division by zero."""
 
 
 @dataclass
@@ -170,10 +173,25 @@ def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) 
     """Return a zero loss. The backward pass must still run, because collectives wait for it."""
     if named.get("non_loss_data"):
         return loss_function(output, **named)
-    *loss_and_tokens, report = loss_function(output, **named)
+    shared: list[torch.Tensor] = []
+    all_reduce = wrap(torch.distributed.all_reduce, partial(_add_nothing, shared))
+    with patch.object(torch.distributed, "all_reduce", all_reduce):
+        *loss_and_tokens, report = loss_function(output, **named)
     # Megatron sums pairs of a loss and its tokens. For single values, see `average_losses`.
     sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
+    # A pair that the script has summed over the replicas holds their real microbatches.
+    sums = [name for name in sums if storages_of(report[name]).isdisjoint(storages_of(shared))]
     return *(term * 0 for term in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
+
+
+def _add_nothing(shared: list[torch.Tensor], call: Call) -> Any:
+    """Keep a dummy microbatch out of a pair that the script sums over the replicas for its log."""
+    given, add = call.arguments, torch.distributed.ReduceOp.SUM
+    pair = given["tensor"]
+    is_pair = pair.numel() == 2 and pair.dtype == torch.float32 and not pair.requires_grad
+    if is_pair and given.get("op", add) == add and audit.joins_replicas(given.get("group")):
+        shared.append(pair.mul_(_NEGLIGIBLE))
+    return call()
 
 
 def _evaluates_means_of_microbatches() -> bool:
