@@ -412,6 +412,8 @@ class Finalized(msgspec.Struct, frozen=True, tag="Sealed", array_like=True):
     tier: Tier = Tier.SHARED
     blocked_seconds: float = 0.0
     """The time for which the save blocked Megatron's loop."""
+    replaces: tuple[int, ...] = ()
+    """The earlier steps whose saves did not finish, and for which this checkpoint is kept."""
 
 
 class SaveFailed(msgspec.Struct, frozen=True, tag="SaveFailed", array_like=True):

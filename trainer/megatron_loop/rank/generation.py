@@ -27,6 +27,9 @@ from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorde
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.exits import python_exit
 from everstep.trainer.megatron_loop.adapter.exits.feature import BRIDGE_EXITS, EXITS, AfterTraining
+from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
+from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
+from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
@@ -135,6 +138,10 @@ class _InFullReplica(Generation):
     def _attach(self) -> None:
         assignment, link, watch = self._assignment, self._link, self._watch
         self._check_same_features()
+        hooks.attach(
+            PlannedWorld(assignment.rank, assignment.world_size),
+            SameInputs(Baseline(assignment, self._world.store)),
+        )
         # A job file or an update may have set it without the launcher's notes.
         if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
             print(warning)
@@ -216,6 +223,7 @@ class _InGuest(Generation):
 
     def _attach(self) -> None:
         assignment, store = self._assignment, self._world.store_for_guests()
+        hooks.attach(SameInputs(Baseline(assignment, store)))
         rendezvous, replicas = self._meet_guests(store), divide_global_batch(assignment)
         soundness = Soundness(assignment, store, self._interruption)
         votes = self._world.votes(soundness.of_launched_work)

@@ -62,9 +62,8 @@ BRIDGE: Final = Feature(
         },
         LoggerHooks: {f"{_TRAINING}.pretrain:setup(state)": LoggerHooks.set_up_bridge},
         MostRecent: {
-            f"{_TRAINING}.checkpointing:cleanup_old_non_persistent_checkpoint?": (
-                MostRecent.delete_older
-            )
+            f"{_TRAINING}.checkpointing:cleanup_old_non_persistent_checkpoint"
+            "(save_dir, leave_ckpt_num, max_iteration?)?": (MostRecent.delete_older)
         },
         Waits: {VALIDATE: Waits.read_bridge_config},
     },
