@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
 
@@ -19,7 +20,7 @@ def is_same_folder(folder: str | None, other: str) -> bool:
 
 
 class LoadConfig(Settings):
-    """The script's flags that decide at which iteration a new run starts."""
+    """The script's flags that decide what a new run loads, and a resume after they changed."""
 
     folder: Text | None = None
     """The script's `--load` directory, as an absolute path."""
@@ -34,6 +35,25 @@ class LoadConfig(Settings):
     `--override-ckpt-iteration`, or 1 with `--moe-use-upcycling`."""
     pretrained: Text | None = None
     """The script's `--pretrained-checkpoint`, as an absolute path."""
+    resets: tuple[Text, ...] = Field(default=(), max_length=100)
+    """The script's flags that leave a part of the checkpoint unloaded, such as `--no-load-optim`.
+    """
+
+    @property
+    def renumbers(self) -> bool:
+        """Whether training starts at another iteration than that of the loaded checkpoint."""
+        return self.finetune or self.iteration is not None
+
+    def own_non_persistent(self, save: str) -> str | None:
+        """Return the directory of the non-persistent checkpoints that the run may resume from.
+
+        The default one is relative to `save`.
+        """
+        is_default = self.non_persistent == f"{self.folder}/{NON_PERSISTENT}"
+        if self.renumbers and (not is_default or is_same_folder(self.folder, save)):
+            # It may hold the run's initial weights, under the iteration of another run.
+            return None
+        return NON_PERSISTENT if is_default else self.non_persistent
 
 
 class ModelSizesConfig(Settings):

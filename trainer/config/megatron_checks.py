@@ -111,6 +111,9 @@ def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
     for name, source in FROM_FLAGS.items():
         section, setting = name.split(".")
         given, meant = (getattr(job, section).model_dump()[setting] for job in (config, of_flags))
+        if name == "megatron.load" and not given["resets"]:
+            # Older job files lack them.
+            given["resets"] = meant["resets"]
         # Another version of everstep may word a reason differently, or no longer have it.
         if given != meant and not (setting.startswith("why_") and given):
             yield (

@@ -15,6 +15,7 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.aliases import name_in
+from everstep.trainer.config.checkpoint_flags import Treatment, options
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS
@@ -38,7 +39,7 @@ etcd accepts 1.5 MB."""
 RESTART: Final = "Stop the job, which saves a checkpoint, and start it with the new command."
 _OF_SCHEDULE: Final = re.compile(r"--(lr|min-lr|decoupled|adam|(\w+-)?weight-decay)")
 _SCHEDULE_OF_CHECKPOINT: Final = re.compile(r"--use-checkpoint-opt.param-scheduler")
-_OF_A_START: Final = ("--load", "--finetune", "--ckpt-step", "--pretrained-checkpoint")
+_OF_A_START: Final = (*options(Treatment.SELECTS), *options(Treatment.RESETS))
 _SHAPES_NO_WEIGHT: Final = (
     *("experts_per_token", "sequence_parallel", "gradient_bytes", "untied_output"),
     *("recomputed_layers", "recomputed_modules", "tp_overlap", "ep_overlap", "flex_dispatcher"),
@@ -109,7 +110,7 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
         if change.name in _OF_A_START and change.new is not None:
             raise ValueError(
                 f"The change '{change}' would have no effect, because the job continues from its "
-                "current state. To load a checkpoint, start a new run with another --save."
+                f"current state. {RESTART}"
             )
         if keeps_schedule and _OF_SCHEDULE.match(change.name):
             raise ValueError(
@@ -155,7 +156,7 @@ def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:
     """Raise ValueError if the job with the new flags cannot load the running job's snapshot."""
     if why := meant.megatron.why_no_hooks:
         raise ValueError(f"The new command could only be restarted, because {why}.")
-    # --load and similar flags only determine how a new run starts.
+    # --load and similar flags only determine how a job starts.
     free = {*BY_FLAGS, "megatron.load"}
     if not (running.checkpoint.is_on or meant.checkpoint.is_on):
         free.add("checkpoint.location")

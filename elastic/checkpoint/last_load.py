@@ -1,0 +1,60 @@
+"""Records in Megatron's --save how a run last loaded its state, for the next start to compare with.
+
+Rank 0 writes the record once the load has succeeded and all newer state is out of the way. Until
+then, every start finds the same change of flags or tracker, and carries it out again.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from everstep.elastic.checkpoint.megatron_tracker import (
+    complete_iterations,
+    replace_tracker,
+    tracked_iteration,
+)
+
+LAST_LOAD: Final = "everstep/last_load.json"
+
+LoadFlags = dict[str, bool | int | str]
+"""The flags that choose what a start loads, such as {"--ckpt-step": 4, "--no-load-rng": True}."""
+
+
+class LastLoad(msgspec.Struct, frozen=True):
+    """The load of `iteration` by the plan `generation`, in a job with these `flags`."""
+
+    flags: LoadFlags
+    generation: int
+    iteration: int
+    tracked: int | None
+    """The iteration that the tracker named afterwards."""
+    is_ordered: bool = False
+    """Whether changed flags made this state, so that the tracked checkpoint does not hold it."""
+    non_persistent: str | None = None
+    """The directory of the run's non-persistent checkpoints: absolute, or relative to --save."""
+
+
+def read_last_load(save: str) -> LastLoad | None:
+    """Return the record, or None if it is missing or damaged. Raises OSError."""
+    try:
+        return msgspec.json.decode(Path(save, LAST_LOAD).read_bytes(), type=LastLoad)
+    except (FileNotFoundError, NotADirectoryError, ValueError, msgspec.DecodeError):
+        return None
+
+
+def write_last_load(save: str, load: LastLoad) -> None:
+    """Replace the record atomically. Raises OSError."""
+    path = Path(save, LAST_LOAD)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    replace_tracker(path, msgspec.json.encode(load) + b"\n")
+
+
+def newest_non_persistent(save: str, folder: str | None) -> int:
+    """Return the iteration to load from `folder`, as `LastLoad` names it, or 0. Raises OSError."""
+    if folder is None:
+        return 0
+    tracked = tracked_iteration(Path(save, folder)) or 0
+    return tracked if tracked in complete_iterations(Path(save, folder)) else 0
