@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import (
     complete_iterations,
     folder_of,
@@ -39,26 +40,36 @@ def set_abandoned_aside(save: str, iteration: int, last: int) -> list[Path]:
     That includes asynchronous saves that the tracker does not name yet, and non-persistent
     checkpoints, which torchrun would prefer.
     """
-    skipped = Path(save, SKIPPED)
     # The controller does not hear of non-persistent saves, so one may lie beyond `last`.
-    moved = _move_checkpoints(
-        Path(save, NON_PERSISTENT), skipped / NON_PERSISTENT, iteration, sys.maxsize
-    )
-    return moved + _move_checkpoints(Path(save), skipped, iteration, last)
+    moved = set_non_persistent_aside(save, NON_PERSISTENT, iteration)
+    if (load := read_last_load(save)) is not None and load.non_persistent:
+        moved += set_non_persistent_aside(save, load.non_persistent, iteration)
+    return moved + _move_checkpoints(Path(save), Path(save, SKIPPED), iteration, last)
 
 
-def _move_checkpoints(save: Path, skipped: Path, iteration: int, last: int) -> list[Path]:
+def set_non_persistent_aside(save: str, folder: str, iteration: int) -> list[Path]:
+    """Do as `set_aside` for the checkpoints in `folder`, which may be relative to `save`."""
+    source = Path(save, folder)
+    if folder == NON_PERSISTENT:
+        return _move_checkpoints(source, Path(save, SKIPPED, folder), iteration, sys.maxsize)
+    # It may be on another file system, and Megatron deletes old iter_* at any depth in it.
+    return _move_checkpoints(source, source, iteration, sys.maxsize, prefix="skipped_")
+
+
+def _move_checkpoints(
+    save: Path, skipped: Path, iteration: int, last: int, prefix: str = ""
+) -> list[Path]:
     # The newest goes first and the tracker last. After a crash in between, Megatron thus fails to
     # find its checkpoint, and neither loads nor overwrites one that was to be moved.
     newer = (number for number in iterations(save)[::-1] if iteration < number <= last)
-    moved = [move_into(folder_of(save, number), skipped) for number in newer]
+    moved = [move_into(folder_of(save, number), skipped, prefix) for number in newer]
     if iteration < (tracked_iteration(save) or 0) <= last:
         point_tracker_at(save, _newest_left(save, skipped, iteration))
     return moved[::-1]
 
 
 def _newest_left(save: Path, skipped: Path, iteration: int) -> int | None:
-    if not iterations(save) and not iterations(skipped):
+    if not iterations(save) and not any(skipped.glob("*iter_*")):
         # With --freeze-all-layers, the tracker is all that Megatron saves.
         return iteration or None
     complete = {iteration, *complete_iterations(save)}
@@ -70,9 +81,10 @@ def _newest_left(save: Path, skipped: Path, iteration: int) -> int | None:
     return None
 
 
-def move_into(folder: Path, into: Path) -> Path:
+def move_into(folder: Path, into: Path, prefix: str = "") -> Path:
     """Move a directory into another, and return its path, with a suffix if its name was taken."""
     into.mkdir(parents=True, exist_ok=True)
     taken = {path.name for path in into.iterdir()}
-    names = (f"{folder.name}.{number}" if number else folder.name for number in count())
+    stem = prefix + folder.name
+    names = (f"{stem}.{number}" if number else stem for number in count())
     return folder.rename(into / next(name for name in names if name not in taken))

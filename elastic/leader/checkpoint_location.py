@@ -19,6 +19,7 @@ from everstep.elastic.checkpoint.folder import (
     list_checkpoints,
     remove,
 )
+from everstep.elastic.checkpoint.last_load import newest_non_persistent, read_last_load
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import (
     complete_iterations,
@@ -108,6 +109,9 @@ class SaveLocation:
         tracked = tracked_iteration(self._save) or 0
         complete = {*complete_iterations(self._save), *{tracked} & {*iterations(self._save)}}
         steps = sorted(iteration - 1 for iteration in complete if 0 < iteration <= tracked)
+        load = read_last_load(self._save)
+        if load and (newest := newest_non_persistent(self._save, load.non_persistent)) > tracked:
+            steps.append(newest - 1)
         return SnapshotsFound(shards_on_disk(self._save), tuple(steps))
 
 

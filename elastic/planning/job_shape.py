@@ -152,7 +152,7 @@ class MegatronRules:
     modules: tuple[ModuleGrid, ...] = ()
     """The modules of a MIMO model, if each has its own GPUs (`megatron.module_choice`)."""
     abandoned: int = 0
-    """The last iteration of a rollback that an earlier start has left unfinished, or 0."""
+    """The last iteration that this start goes back from, as after an unfinished rollback, or 0."""
     shares_save: bool = False
     """Whether --save may have checkpoints that the run does not continue, as with --finetune."""
     only_restarts: bool = False

@@ -85,8 +85,10 @@ def run_and_exit(
     from everstep.trainer.launch.local import run_job
     from everstep.trainer.launch.prepare import RunRefused
     from everstep.trainer.launch.process_role import Existing
+    from everstep.trainer.launch.resume import own_run_dir
     from everstep.trainer.launch.script_job_file import with_arguments
 
+    run_dir = run_dir and own_run_dir(loaded, run_dir)
     existing = Existing.REFUSE if new else Existing.RESUME
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:

@@ -36,6 +36,7 @@ from everstep.trainer.launch.resume import (
     Resumable,
     Unreadable,
     loop_of_run,
+    own_run_dir,
 )
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.own_loop.metadata import model_metadata
@@ -49,6 +50,7 @@ class RunRefused(ValueError):
 
 def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> Prepared:
     """Check the machine, find what to resume from, and build the `RunSpec`. Raises RunRefused."""
+    run_dir = own_run_dir(config, run_dir)
     if (begun := loop_of_run(run_dir)) and role.existing is not Existing.REPLACE:
         _check_loop(config, begun, run_dir)
     loop = loop_of(config)

@@ -22,6 +22,7 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
 from everstep.elastic.run_files.run_dir import STEPS, RunDirTaken, check_free
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.run import RunConfig
 
 BRIEF_SECONDS: Final = 2.0
@@ -116,6 +117,13 @@ def loop_of_run(run_dir: Path) -> str | None:
         if (run_dir / STEPS).stat().st_size and (settings := read_config(run_dir)):
             return str(settings.get("script", {}).get("loop", "everstep"))
     return None
+
+
+def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
+    """Return the directory for a job's files, so that an evaluation leaves a run's as they are."""
+    if config.megatron.why_no_snapshots == TRAINS_NOTHING and loop_of_run(run_dir):
+        return run_dir / "evaluation"
+    return run_dir
 
 
 def has_everstep_checkpoints(save: str) -> bool:

@@ -175,6 +175,7 @@ class MegatronStates:
             self._saves.is_discarded(*snapshot)
             or self.corrupt.include(*snapshot)
             or self._is_refused(snapshot)
+            or self._is_abandoned_by_start(snapshot)
             or self._checks.why_not(RecoveryKind.SAME_LAYOUT)
         )
 
@@ -240,6 +241,11 @@ class MegatronStates:
         """Have the agents write a snapshot to disk, unless it is there or on its way."""
         is_due = self.is_unsaved(state) and not self.writes.is_under_way
         return self.writes.begin(state, now) if is_due else []
+
+    def _is_abandoned_by_start(self, snapshot: SnapshotId) -> bool:
+        """Return whether the job was started to go back before it. The first plan discards it."""
+        rules = self._rules
+        return not self._job.plans and bool(rules.abandoned) and snapshot.step >= rules.first_step
 
     def _is_refused(self, snapshot: SnapshotId) -> bool:
         return self._job.tiers[Tier.LOCAL].is_excluded(CheckpointId(*reversed(snapshot)))

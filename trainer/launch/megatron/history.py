@@ -12,11 +12,12 @@ from typing import Any
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
-from everstep.elastic.protocol.journal.training import RollbackEntry
+from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.rollbacks import Record, read_record
@@ -72,6 +73,22 @@ class History:
         the same iteration, it was saved since, perhaps under torchrun."""
         # The run may have started from a checkpoint that torchrun saved.
         self._loaded = set(starts)
+        self._journaled = journaled
+
+    def saved_since(self, generation: int) -> int:
+        """Return the iteration of the latest save that still counts, from this plan on, or 0."""
+        saves = [
+            (entry.generation, entry.step + 1)
+            for entry in self._journaled.of(CheckpointEntry)
+            # One without a size was only found on disk, and may be non-persistent.
+            if entry.generation >= generation and entry.bytes
+            if not self._corrupt.include(entry.generation, entry.step)
+        ]
+        return max(saves)[1] if saves else 0
+
+    def is_rolled_back_since(self, generation: int) -> bool:
+        """Return whether a rollback has abandoned steps during or after this plan."""
+        return any(it.generation >= generation for it in self._journaled.of(StepsCorruptEntry))
 
     def checkpoint_of(self, iteration: int) -> CheckpointId:
         """Return an ID for a sound checkpoint, which no rollback so far rules out."""

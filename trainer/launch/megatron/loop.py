@@ -24,7 +24,8 @@ from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.flags import job_code
 from everstep.trainer.launch.megatron.history import History
-from everstep.trainer.launch.megatron.resume import MegatronStart, look_at_save, start_problems
+from everstep.trainer.launch.megatron.resume import look_at_save, start_problems
+from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.megatron.update_file import update_of
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable

@@ -9,7 +9,7 @@ from everstep.elastic.faults.schema import Fault, FaultInjection, NodeTarget, Sl
 from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.megatron.loop import MegatronLoop
-from everstep.trainer.launch.megatron.resume import MegatronStart
+from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.resume import NotResumable
 from everstep.trainer.model.megatron_shape import obstacles_of

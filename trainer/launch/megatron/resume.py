@@ -1,9 +1,9 @@
 """Finds the iteration and the checkpoint from which a job on Megatron's loop starts.
 
-Once a run has saved a checkpoint in --save, the same command resumes from it. --load, --finetune
-and --ckpt-step apply only to the run's first start. Megatron validates the flags that have changed
-since, apart from the learning rate. The same command also keeps the changes of `everstep update`,
-because Slurm and Kubernetes restart a job with the command that it was submitted with.
+Once a run has saved its state, the same command resumes from the latest one. Flags such as --load
+and --ckpt-step apply to the run's first start, and once more whenever they change (`orders`).
+Megatron validates the other flags that have changed, apart from the learning rate. The same command
+also keeps the changes of `everstep update`.
 """
 
 from __future__ import annotations
@@ -11,14 +11,16 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from msgspec import structs
-
-from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.last_load import (
+    LastLoad,
+    LoadFlags,
+    newest_non_persistent,
+    read_last_load,
+)
 from everstep.elastic.checkpoint.megatron_tracker import (
     OWN_TRAIN_STATE,
     TRACKER,
@@ -30,24 +32,20 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 )
 from everstep.elastic.checkpoint.retries import is_transient, retried
 from everstep.elastic.checkpoint.skipped import SKIPPED
-from everstep.elastic.launch.code import Code
-from everstep.elastic.launch.restart import Restart
-from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import command_shape
-from everstep.elastic.protocol.data_order import merged
-from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.snapshots.files import newest_on_disk
-from everstep.health.formatting import counted
-from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.megatron import LoadConfig, is_same_folder
+from everstep.trainer.config.checkpoint_flags import load_flags
+from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.updated import updated, value_of, with_settings
+from everstep.trainer.config.updated import value_of, with_settings
 from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.megatron.ordered_start import as_ordered, as_ordered_before
+from everstep.trainer.launch.megatron.orders import Order, order_since
+from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
 from everstep.trainer.launch.resume import (
     NotResumable,
-    Resumable,
     Unreadable,
     earlier_run,
     has_everstep_checkpoints,
@@ -57,94 +55,6 @@ from everstep.trainer.model.megatron_checkpoints import looks_whole
 from everstep.trainer.script.command_line import differences
 
 _CHOOSES_SCHEDULE: Final = re.compile(r"--(override|use-checkpoint)-opt.param-scheduler")
-
-
-@dataclass(frozen=True, slots=True)
-class MegatronStart(Resumable):
-    """The iteration and the checkpoint from which a job on Megatron's loop starts.
-
-    `checkpoint` is the checkpoint in --save to resume from. `snapshot_on_disk` is an in-memory
-    snapshot of the training state that was written to --save. Both are passed on in
-    `MegatronRules`.
-    """
-
-    save: str = ""
-    saved: int | None = None
-    """The iteration of the latest checkpoint in `save`, if there is one."""
-    iteration: int = 0
-    """The iteration after which the job starts."""
-    source: str = ""
-    """The directory that the job loads, or an empty string if it loads nothing."""
-    checkpoint: CheckpointId | None = None
-    snapshot_on_disk: SnapshotId | None = None
-    is_own_save: bool = False
-    """Whether the checkpoints in `save` were written by the run in the run directory."""
-    notes: tuple[str, ...] = ()
-    """Sentences for the user about newer checkpoints that are ignored, and about `everstep update`.
-    """
-    update: Update | None = None
-    """The `everstep update` that stays in effect when the run resumes."""
-    skips: tuple[Range, ...] = ()
-    """The steps that rollbacks have skipped."""
-    abandoned: int = 0
-    """The last iteration that a rollback abandoned, if the job was killed before finishing it."""
-
-    @property
-    def newest(self) -> CheckpointId | None:
-        """The latest checkpoint or snapshot in --save."""
-        if self.snapshot_on_disk is not None:
-            return CheckpointId(self.snapshot_on_disk.step, self.snapshot_on_disk.generation)
-        if self.is_own_save:
-            return self.checkpoint
-        return CheckpointId(self.saved - 1, 0) if self.saved else None
-
-    def shaped(self, shape: JobShape) -> JobShape:
-        """Add the job's starting point to `shape`, the description of the job for the controller.
-
-        That is the first step, the checkpoint, the skips and the last `everstep update`.
-        """
-        assert shape.megatron is not None
-        rules = replace(
-            shape.megatron,
-            first_step=self.iteration,
-            saved=self.checkpoint,
-            snapshot_on_disk=self.snapshot_on_disk,
-            update=self.update,
-            abandoned=self.abandoned,
-        )
-        return replace(shape, megatron=rules, left_out=merged((*shape.left_out, *self.skips)))
-
-    def is_done(self, config: RunConfig) -> bool:
-        """Return whether the run has completed its steps, allowing for any `everstep update`."""
-        return Resumable.is_done(self, updated(config, self.update))
-
-    def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:
-        """Return the journal's record of this restart, with Megatron's name for the checkpoint."""
-        if (restart := Resumable.restart(self, now, code)) is None:
-            return None
-        name = f"iter_{self.iteration:07}" if self.checkpoint else None
-        name = self.snapshot_on_disk.folder if self.snapshot_on_disk else name
-        entry = structs.replace(restart.entry, checkpoint=name)
-        if self.update is not None:
-            update = {"id": self.update.id, "settings": json.loads(self.update.settings)}
-            entry = structs.replace(entry, update=update)
-        return replace(restart, entry=entry)
-
-    def describe(self, run_dir: Path) -> str | None:
-        """Return a message that says where the job starts, or None if it starts from scratch."""
-        how = f"It resumes after iteration {self.iteration}, from {self.source}."
-        if not self.iteration:
-            weights = f", with the weights in {self.source}" if self.source else ""
-            how = f"It starts with the first iteration{weights}."
-        how = " ".join((how, *self.notes))
-        if self.earlier is not None:
-            steps = counted(self.earlier.committed_steps, "committed step")
-            return f"{run_dir} has a run with {steps}. {how}"
-        return f"This is a new run. {how}" if self.source else None
-
-
-class _NothingSaved(OSError):
-    """Raised if nothing is left of what a run has saved, as when its storage is not mounted."""
 
 
 def look_at_save(
@@ -163,11 +73,11 @@ def look_at_save(
 
     def may_pass(error: OSError) -> bool:
         # A controller must not give up on a job that is training while its mount is away.
-        return is_transient(error) or (new is None and isinstance(error, _NothingSaved))
+        return is_transient(error) or (new is None and isinstance(error, NothingSaved))
 
     try:
         return retried(look, "Looking for the checkpoint to start from", seconds, may_pass)
-    except _NothingSaved as error:
+    except NothingSaved as error:
         raise Unreadable(str(error)) from None
     except OSError as error:
         remedy = ". Start the job again when the storage works." * is_transient(error)
@@ -187,26 +97,76 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     is_same_job = earlier is not None and earlier.job == config.job
     # If --load equals --save, the checkpoint may be the user's initial one.
     may_be_initial = is_same_folder(load.folder, save) and not (history.checkpoints or abandoned)
+    # Until a run has trained, whatever is in --save is from another one.
+    has_trained = earlier is not None and bool(earlier.committed_steps or history.checkpoints)
+    is_own = bool(save) and is_same_job and has_trained and _other_save(found, run_dir) is None
+    last = read_last_load(save) if is_own else None
+    order = _order(last, config, history) if last else Order()
+    found = replace(found, is_alone_in_save=last is not None and not load.renumbers)
     if saved and is_same_job and not (may_be_initial and tracked_iteration(save)):
-        found = _resumed(found, saved, history, load)
+        found = _resumed(found, saved, history, config.megatron)
     else:
-        iteration, source = _as_flags_say(load)
+        iteration, source = as_flags_say(config.megatron)
         found = replace(found, iteration=iteration, source=source)
+    if last and saved and order.is_repeated and not order.tracker_was:
+        found = as_ordered_before(found, last, config)
+    latest = _with_non_persistent(found, load, history, last) if is_own else found
     # Agents write a snapshot there if Megatron cannot save a checkpoint, or not in time.
     written = newest_on_disk(save, history.has_snapshot) if save else None
-    if written is not None and written.step >= found.iteration:
+    if (order.changes or order.tracker_was) and (saved is not None or latest.checkpoint or written):
+        found = as_ordered(found, latest, order, config)
+    elif written is not None and written.step >= latest.iteration:
         source = written.folder_in(save)
-        found = replace(found, iteration=written.step + 1, source=source, snapshot_on_disk=written)
-    if found.checkpoint or found.snapshot_on_disk:
-        notes = (*found.notes, *_non_persistent(found, load), *_ignored_step(found, load))
-        found = replace(found, notes=notes)
-    elif save and _other_save(found, run_dir) is None and not found.is_done(config):
+        found = replace(latest, iteration=written.step + 1, source=source, snapshot_on_disk=written)
+    else:
+        found = latest
+    resumes = bool(found.checkpoint or found.snapshot_on_disk)
+    if resumes:
+        found = replace(found, notes=(*found.notes, *_unused_flags(config, last)))
+    elif save and _other_save(found, run_dir) is None and not found.is_ordered:
         _check_nothing_is_lost(found, history, run_dir)
+    keeps_optimizer = found.source == save and "--no-load-optim" not in _flags_of(config)
     if earlier is not None and history.update is not None:
         found = _with_update(found, config, earlier.config, history.update)
-    elif earlier is not None and (found.checkpoint or found.snapshot_on_disk):
+    elif earlier is not None and (resumes or (found.is_ordered and keeps_optimizer)):
         _check_learning_rate(earlier.config.get("script", {}).get("arguments", ()), config)
     return found
+
+
+def _flags_of(config: RunConfig) -> LoadFlags:
+    return load_flags(config.megatron.load, config.checkpoint.location, config.script.arguments)
+
+
+def _order(last: LastLoad, config: RunConfig, history: History) -> Order:
+    return order_since(
+        last,
+        _flags_of(config),
+        tracked=tracked_iteration(config.checkpoint.location),
+        saved_since=history.saved_since(last.generation),
+        is_rolled_back=history.is_rolled_back_since(last.generation),
+    )
+
+
+def _with_non_persistent(
+    found: MegatronStart, load: LoadConfig, history: History, last: LastLoad | None
+) -> MegatronStart:
+    """Return the start from the run's non-persistent checkpoint if that is newer, or `found`."""
+    folder = load.own_non_persistent(found.save)
+    # A rollback may have left an abandoned one there.
+    if folder is None or history.unfinished or (last is None and history.is_rolled_back_since(0)):
+        return found
+    iteration = newest_non_persistent(found.save, folder)
+    # The flags may have chosen it too, but they must not apply to what the run has saved itself.
+    is_by_flags = not (found.checkpoint or found.is_ordered) and iteration == found.iteration
+    if iteration <= (history.first_iteration if is_by_flags else found.iteration):
+        return found
+    return replace(
+        found,
+        iteration=iteration,
+        source=str(Path(found.save, folder)),
+        checkpoint=history.checkpoint_of(iteration),
+        is_own_save=True,
+    )
 
 
 def _latest_in(save: str, history: History, *, is_bridge: bool) -> int | None:
@@ -230,10 +190,9 @@ def _newest_whole(save: str, among: list[int]) -> int | None:
 def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path) -> None:
     """Raise an error if a job that starts as its flags say would give up what the run has saved."""
     earlier, save = found.earlier, found.save
-    anew = "To start again from the initial weights, choose another --save and --run-dir."
     if found.is_own_save:
         if not found.iteration and (earlier is None or earlier.has_saved):
-            raise NotResumable(f"All checkpoints in {save} may have corrupt weights. {anew}")
+            raise NotResumable(f"All checkpoints in {save} may have corrupt weights. {ANEW}")
     elif earlier is not None and earlier.has_saved and iterations(Path(save, SKIPPED)):
         if not found.iteration:
             raise NotResumable(
@@ -241,28 +200,33 @@ def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path
                 f"start again from the initial weights, run `everstep rollback {run_dir} --to 0`."
             )
     elif earlier is not None and earlier.has_saved:
-        raise _NothingSaved(
+        raise NothingSaved(
             f"The run in {run_dir} has saved its state, but {save} has none of it. Check that the "
-            f"storage is mounted. {anew}"
+            f"storage is mounted. {ANEW}"
         )
     elif earlier and earlier.committed_steps and history.first_iteration and not found.source:
-        raise _NothingSaved(
+        raise NothingSaved(
             f"The run in {run_dir} began after iteration {history.first_iteration}, but --load has "
-            f"no checkpoint. Check that the storage is mounted. {anew}"
+            f"no checkpoint. Check that the storage is mounted. {ANEW}"
         )
     elif found.saved is None and not earlier and (there := _newest_whole(save, iterations(save))):
         raise NotResumable(
             f"{save} has a directory for iteration {there}, but no {TRACKER}. Write the "
-            f"iteration of the newest complete checkpoint into that file. {anew}"
+            f"iteration of the newest complete checkpoint into that file. {ANEW}"
         )
 
 
-def _ignored_step(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
-    """Yield a note if a resume ignores --ckpt-step."""
-    if load.step and load.step != found.iteration:
+def _unused_flags(config: RunConfig, last: LastLoad | None) -> Iterator[str]:
+    """Yield a note about the flags that torchrun would apply again, and a requeue does not."""
+    names = [
+        name for name in _flags_of(config) if name not in ("--load", "--pretrained-checkpoint")
+    ]
+    if names:
+        why = "they are unchanged" if last else "the run has no record of earlier flags"
         yield (
-            f"--ckpt-step {load.step} is ignored, because it applies only to a run's first start. "
-            "To return to an earlier iteration, use `everstep rollback`."
+            f"These flags do not apply to this start, because {why}: {', '.join(names)}. They "
+            "apply once whenever a loading flag changes. To return to an earlier iteration, you "
+            "can also use `everstep rollback`."
         )
 
 
@@ -317,7 +281,9 @@ def _with_update(
     return replace(found, update=update, notes=(*found.notes, note))
 
 
-def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfig) -> MegatronStart:
+def _resumed(
+    found: MegatronStart, saved: int, history: History, megatron: MegatronConfig
+) -> MegatronStart:
     """Return the iteration and the checkpoint from which a run resumes. Raises OSError.
 
     `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if a rollback
@@ -335,21 +301,12 @@ def _resumed(found: MegatronStart, saved: int, history: History, load: LoadConfi
     if sound:
         checkpoint = history.checkpoint_of(max(sound))
         return replace(found, iteration=max(sound), source=found.save, checkpoint=checkpoint)
-    if is_same_folder(load.folder, found.save):
+    if is_same_folder(megatron.load.folder, found.save):
         # The ranks then load what they loaded at the run's first start.
         first = history.first_iteration
         return replace(found, iteration=first, source=found.save if first else "")
-    iteration, source = _as_flags_say(load)
+    iteration, source = as_flags_say(megatron)
     return replace(found, iteration=iteration, source=source)
-
-
-def _non_persistent(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
-    """Yield a note if a global non-persistent checkpoint is newer than the job's starting point."""
-    is_of_load = load.non_persistent in (None, f"{load.folder}/non_persistent")
-    folder = f"{found.save}/non_persistent" if is_of_load else str(load.non_persistent)
-    with suppress(OSError):
-        if (iteration := latest_iteration(folder) or 0) > found.iteration:
-            yield f"The non-persistent checkpoint of iteration {iteration} in {folder} is not used."
 
 
 def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:
@@ -399,19 +356,3 @@ def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
     # A run directory inside --save was moved together with the checkpoints.
     is_moved = is_same_folder(str(run_dir.absolute().parent), found.save)
     return None if is_moved or is_same_folder(before, found.save) else before
-
-
-def _as_flags_say(load: LoadConfig) -> tuple[int, str]:
-    """Return the starting iteration and the checkpoint directory that Megatron's flags select."""
-    source, latest = load.folder or "", latest_iteration(load.folder) if load.folder else None
-    if latest is None and load.pretrained:
-        return load.iteration or 0, load.pretrained
-    latest = load.step if load.step and source else latest
-    other = latest_iteration(load.non_persistent) if source and load.non_persistent else None
-    if other is not None and other >= (latest or 0):
-        source, latest = load.non_persistent or "", other
-    if latest is None:
-        return 0, ""
-    if load.iteration is not None:
-        return load.iteration, source
-    return 0 if load.finetune else latest, source

@@ -7,11 +7,18 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from everstep.elastic.checkpoint.megatron_tracker import folder_of, mend_tracker, tracked_iteration
+from everstep.elastic.checkpoint.last_load import LastLoad, read_last_load, write_last_load
+from everstep.elastic.checkpoint.megatron_tracker import (
+    complete_iterations,
+    folder_of,
+    mend_tracker,
+    tracked_iteration,
+)
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
-from everstep.elastic.checkpoint.skipped import set_aside
+from everstep.elastic.checkpoint.skipped import set_aside, set_non_persistent_aside
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
+from everstep.trainer.config.checkpoint_flags import load_flags
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
@@ -34,17 +41,30 @@ def prepare_load(assignment: Assignment, restore: Callable[[TrainingState], None
     folders = Folders(
         save if assignment.config.checkpoint.is_on else None, _loads_from_save(assignment)
     )
+    own = assignment.config.megatron.load.own_non_persistent(save)
+    source = Path(save)
+    if assignment.snapshots.restore is None and (plan.checkpoint or (own and folders.is_loaded)):
+        folders = folders._replace(non_persistent=0)
+        if own and _in_save(assignment, partial(_is_only_in, save, own, plan.resume_step)):
+            folders, source = folders._replace(non_persistent=plan.resume_step), Path(save, own)
     loads = kind(lambda: diagnosed(folder), folders)
     if assignment.snapshots.restore is not None:
         loads.load_snapshot(restore)
     elif plan.checkpoint is not None:
         # Megatron reads its tracker even if it is told which iteration to load.
-        _in_save(assignment, partial(mend_tracker, save, plan.resume_step))
+        _in_save(assignment, partial(mend_tracker, source, plan.resume_step))
         loads.load_checkpoint(plan.resume_step)
-        folder = folder_of(save, plan.resume_step)
+        folder = folder_of(source, plan.resume_step)
     elif _loads_from_save(assignment):
+        if plan.resume_step and not assignment.config.megatron.load.renumbers:
+            _in_save(assignment, partial(mend_tracker, source, plan.resume_step))
         loads.load_as_at_job_start(plan.resume_step)
     hooks.attach(loads)
+
+
+def _is_only_in(save: str, non_persistent: str, iteration: int) -> bool:
+    is_there = folder_of(Path(save, non_persistent), iteration).is_dir()
+    return is_there and iteration not in complete_iterations(save)
 
 
 def check_load(assignment: Assignment, iteration: int) -> None:
@@ -61,8 +81,8 @@ def check_load(assignment: Assignment, iteration: int) -> None:
 def move_skipped(assignment: Assignment, iteration: int) -> None:
     """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
 
-    A job that can load nothing, or only evaluates, thus leaves them where they are. No rank can
-    save a later iteration before rank 0 is done with this. It also records the skipped iterations.
+    A job that can load nothing thus leaves them where they are. No rank can save a later iteration
+    before rank 0 is done with this. It also records the skipped iterations, and the load.
     """
     plan, config, snapshots = assignment.plan, assignment.config, assignment.snapshots
     if assignment.rank:
@@ -82,6 +102,30 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
+    _in_save(assignment, partial(_record_load, assignment, iteration))
+
+
+def _record_load(assignment: Assignment, iteration: int) -> None:
+    """Record the load, so that no later start carries out the same order. Raises OSError."""
+    plan, config, save = assignment.plan, assignment.config, assignment.config.checkpoint.location
+    flags = load_flags(config.megatron.load, save, config.script.arguments)
+    before, tracked = read_last_load(save), tracked_iteration(save)
+    is_changed = before is not None and before.flags != flags
+    is_ordered = False
+    if before is not None and plan.checkpoint is None:
+        if assignment.snapshots.restore is None:
+            is_ordered = is_changed or before.is_ordered
+        elif before.is_ordered and not is_changed and before.tracked == tracked:
+            # Still no checkpoint has the result of that order.
+            return
+    own = config.megatron.load.own_non_persistent(save)
+    try:
+        write_last_load(save, LastLoad(flags, plan.generation, iteration, tracked, is_ordered, own))
+    except OSError as error:
+        # A full disk must not keep a requeued job from training.
+        if is_changed or assignment.snapshots.abandoned:
+            raise
+        print(f"WARNING: The next start may not notice changed loading flags: {error}")
 
 
 def _skips_of_rollbacks(assignment: Assignment) -> list[Range]:
@@ -94,7 +138,7 @@ def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
     """Move the checkpoints that the job has passed over, such as damaged ones."""
     save, flags = assignment.config.checkpoint.location, assignment.config.megatron.load
     # The initial weights of such a run are in --save, under the iteration of another run.
-    has_initial = (flags.finetune or flags.iteration is not None) and _loads_from_save(assignment)
+    has_initial = flags.renumbers and _loads_from_save(assignment)
     if has_initial and assignment.plan.checkpoint is None:
         return []
     if not iteration and (saved := _in_save(assignment, partial(tracked_iteration, save))):
@@ -102,7 +146,10 @@ def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
             f"The job would start from its initial weights, but {save} now has a checkpoint of "
             f"iteration {saved}. Start the job again to resume from it."
         )
-    return _in_save(assignment, partial(set_aside, save, iteration))
+    moved = _in_save(assignment, partial(set_aside, save, iteration))
+    if own := flags.own_non_persistent(save):
+        moved += _in_save(assignment, partial(set_non_persistent_aside, save, own, iteration))
+    return moved
 
 
 def chosen_iteration(assignment: Assignment) -> int | None:

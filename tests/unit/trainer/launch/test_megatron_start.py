@@ -3,12 +3,14 @@
 The script's flags are given as the launcher has read them, so Megatron is not needed.
 """
 
+import asyncio
 import json
 import os
 import shutil
 import zipfile
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -18,18 +20,31 @@ from journals import complete
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.checkpoint.last_load import LAST_LOAD
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, latest_iteration
+from everstep.elastic.checkpoint.megatron_tracker import (
+    METADATA,
+    TRACKER,
+    TRAIN_STATE,
+    folder_of,
+    iterations,
+    latest_iteration,
+)
+from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.launch.run_spec import record_restart
+from everstep.elastic.leader.checkpoint_location import SaveLocation
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.run_files.summary import summarize
-from everstep.elastic.snapshots.files import shard_name
+from everstep.elastic.snapshots.files import shard_name, shards_on_disk
 from everstep.elastic.store.job_clock import HostClocks, JobClock
+from everstep.ntp.layout.ranges import Range
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.file import ConfigError, load, overridden
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import preflight
@@ -38,6 +53,7 @@ from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import snapshot
 
@@ -79,15 +95,25 @@ class Job:
         rules = self.prepare(**load_flags).run.shape.megatron
         return rules.first_step, rules.saved is not None
 
-    def controlled(self, *iterations, runs=True):
+    def controlled(self, *iterations, runs=True, **load_flags):
         """A start with a real controller and journal, whose ranks save these iterations."""
-        _, run, found = self.prepare()
+        self.started_with, run, found = self.prepare(**load_flags)
         self.run_dir.mkdir(parents=True, exist_ok=True)
         recorder = Recorder(self.run_dir, "pretrain", {}, lambda *_: None)
         recorder.add_entry(0.0, StartEntry(job="pretrain") if recorder.is_new else RestartEntry())
         shape = replace(shape_of(), megatron=run.shape.megatron)
-        stage = MegatronStage(shape, recorder=recorder, runs=runs)
+        on_disk = shards_on_disk(str(self.save))
+        stage = MegatronStage(shape, recorder=recorder, runs=runs, on_disk=on_disk)
         assert stage.plan.resume_step == found.iteration, found.describe(self.run_dir)
+        self.saves(stage, *iterations)
+        return stage
+
+    def trains(self, *iterations, **load_flags):
+        """Like `controlled`, and rank 0 does its work in --save. --load is --save by default."""
+        stage = self.controlled(**{"folder": self.save} | load_flags)
+        plan, config = stage.plan, self.started_with
+        rank = SimpleNamespace(rank=0, plan=plan, snapshots=plan.snapshots, config=config)
+        move_skipped(rank, plan.resume_step)
         self.saves(stage, *iterations)
         return stage
 
@@ -124,6 +150,12 @@ class Job:
 def saved(folder, iteration):
     folder.mkdir(parents=True, exist_ok=True)
     (folder / TRACKER).write_text(f"{iteration}\n")
+    return folder
+
+
+def saved_whole(folder, iteration):
+    folder_of(saved(folder, iteration), iteration).mkdir(exist_ok=True)
+    (folder_of(folder, iteration) / METADATA).touch()
     return folder
 
 
@@ -369,24 +401,163 @@ def test_a_run_that_has_saved_does_not_start_on_an_empty_mount(job, event):
             job.prepare(folder=load_from)
 
 
-def test_a_resume_says_that_it_ignores_ckpt_step_and_how_to_roll_back(job):
+def test_a_run_without_recorded_flags_is_requeued_and_names_the_unused_ones(job):
     job.controlled(10, 20)
     job.has_snapshot(SnapshotId(1, 24))
     said = job.prepare(folder=job.save, step=10).found.describe(job.run_dir)
-    assert "resumes after iteration 25" in said and "--ckpt-step 10 is ignored" in said
+    assert (
+        "resumes after iteration 25" in said and "no record of earlier flags: --ckpt-step" in said
+    )
     assert "use `everstep rollback`" in said
     job.settings["checkpoint"]["location"] = str(job.folder / "new")
     job.run_dir = job.folder / "new/run"
     assert job.start(folder=job.save, step=10) == (10, False)
 
 
-def test_a_newer_non_persistent_checkpoint_that_a_resume_ignores_is_named(job):
-    job.has_run(25, "checkpoint")
-    saved(job.save, 20)
-    for iteration in (15, 25):
-        saved(job.save / "non_persistent", iteration)
-        said = job.prepare().found.describe(job.run_dir)
-        assert (f"non-persistent checkpoint of iteration {iteration}" in said) == (iteration > 20)
+RESET = {"resets": ["--no-load-optim"]}
+
+
+@pytest.mark.parametrize(("flags", "first"), [(RESET, 20), ({"step": 10}, 10)])
+def test_changed_flags_apply_until_their_result_is_saved(job, flags, first):
+    flags = flags | {"folder": job.save}
+    job.trains(10, 20)
+    job.has_snapshot(written := SnapshotId(1, 24))
+    job.controlled(runs=False, **flags)
+    assert iterations(job.save) == [10, 20], "nothing moves before the load has succeeded"
+    stage = job.trains(**flags)
+    assert (stage.plan.resume_step, stage.plan.checkpoint) == (first, None)
+    assert (job.save / SKIPPED / Path(written.folder).name).is_dir()
+    assert iterations(job.save) + iterations(job.save / SKIPPED) == [10, 20]
+    assert latest_iteration(job.save) == first
+    assert (lose_memory(stage), stage.plan.checkpoint) == (first, None), "in a recovery"
+    assert job.start(**flags) == (first, False), "after a crash"
+    stage = job.trains(30, **flags)
+    assert lose_memory(stage) == 30 and stage.plan.checkpoint
+    assert job.start(**flags) == (30, True)
+
+
+def test_an_order_is_not_repeated_after_a_snapshot_or_an_unreported_save(job):
+    job.trains(10, 20)
+    stage = job.trains(step=10)
+    job.has_snapshot(SnapshotId(stage.plan.generation, 12))
+    assert job.trains(step=10).plan.resume_step == 13
+    saved_whole(job.save, 20)
+    assert job.start(folder=job.save, step=10) == (20, True)
+
+
+def test_a_late_controller_does_not_repeat_an_order(job):
+    job.trains(10, 20)
+    job.trains(15, step=10)
+    found = job.prepare(role=Role(has_controller=True), folder=job.save, step=10).found
+    assert (found.iteration, found.abandoned) == (15, 0)
+
+
+@pytest.mark.parametrize(("finetune", "first", "moved"), [(False, 15, [20]), (True, 0, [10, 20])])
+def test_another_load_applies_once_and_moves_newer_checkpoints_aside(job, finetune, first, moved):
+    job.trains(10, 20)
+    (folder_of(job.save, 10) / METADATA).touch()
+    flags = {"folder": saved(job.folder / "other", 15), "finetune": finetune}
+    assert lose_memory(job.trains(**flags)) == first
+    assert iterations(job.save / SKIPPED) == moved
+    assert job.trains(20, **flags).plan.resume_step == first
+    assert job.start(**flags) == (20, True)
+
+
+def test_changing_from_fine_tuning_flags_to_a_plain_resume_keeps_the_snapshot(job):
+    job.trains(10, folder=saved(job.folder / "base", 50), finetune=True, **RESET)
+    job.has_snapshot(SnapshotId(1, 14))
+    assert job.start(folder=job.save) == (15, True)
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        ({"step": 15}, "--ckpt-step names iteration 15, .* 10, 20"),
+        ({"finetune": True}, "overwrite the checkpoints .* another --save"),
+        ({"folder": None}, r"\(no --load\), and now select no checkpoint. To resume, give --load"),
+    ],
+)
+def test_flags_that_cannot_be_obeyed_are_refused_with_a_remedy(job, flags, words):
+    job.trains(10, 20)
+    with pytest.raises(RunRefused, match=words):
+        job.prepare(**{"folder": job.save} | flags)
+
+
+@pytest.mark.parametrize("name", ["save/non_persistent", "fast"])
+def test_a_tracker_that_was_set_back_moves_all_newer_state_aside_once(job, name):
+    flags = {"folder": job.save, "non_persistent": (rolling := job.folder / name)}
+    job.trains(10, 20, **flags)
+    saved_whole(rolling, 23)
+    job.has_snapshot(SnapshotId(1, 24))
+    saved(job.save, 10)
+    job.controlled(runs=False, **flags)
+    stage = job.trains(**flags)
+    assert stage.plan.checkpoint.step == 9 and iterations(job.save / SKIPPED) == [20]
+    assert not list(rolling.rglob("iter_*")) and latest_iteration(rolling) is None
+    assert len(list(job.folder.rglob("*iter_0000023"))) == 1
+    job.has_snapshot(SnapshotId(stage.plan.generation, 12))
+    assert job.start(**flags) == (13, True)
+
+
+def test_a_tracker_that_names_no_checkpoint_is_refused(job):
+    job.trains(10, 20)
+    with pytest.raises(RunRefused, match=f"{TRACKER} names iteration 12, .* 10, 20"):
+        job.prepare(folder=saved(job.save, 12))
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [(TRACKER, ""), (TRACKER, "\0\0"), (TRACKER, "22"), (LAST_LOAD, "{")]
+)
+def test_a_damaged_file_or_an_unreported_save_is_no_order(job, name, text):
+    job.trains(10, 20)
+    job.has_snapshot(SnapshotId(1, 24))
+    (job.save / name).write_text(text)
+    assert job.start(folder=job.save) == (25, True)
+
+
+def test_a_tracker_that_a_rollback_set_back_is_no_order(job):
+    stage = job.trains(10, 20)
+    stage.weights_differ(23, sound_before=15)
+    roll_back(str(job.save), Range(10, 24), (), stage.plan.generation)
+    job.has_snapshot(SnapshotId(stage.plan.generation, 12))
+    assert job.start(folder=job.save) == (13, True)
+
+
+@pytest.mark.parametrize(("iteration", "newest"), [(15, 20), (25, 25)])
+def test_a_resume_and_a_recovery_find_a_newer_non_persistent_checkpoint(job, iteration, newest):
+    flags = {"folder": job.save, "non_persistent": job.save / "non_persistent"}
+    job.trains(20, **flags)
+    saved_whole(job.save / "non_persistent", iteration)
+    assert job.start(**flags) == (newest, True)
+    assert job.start(**flags, **RESET) == (newest, False)
+    assert asyncio.run(SaveLocation(str(job.save)).read()).checkpoints[-1] == newest - 1
+
+
+def test_an_evaluation_has_its_own_run_directory_and_no_save(job):
+    job.has_run(100, "checkpoint", outcome="completed")
+    job.settings["checkpoint"] = {"every_seconds": None}
+    job.settings["megatron"]["why_no_snapshots"] = TRAINS_NOTHING
+    config, run, found = job.prepare(folder=saved(job.save, 100), step=40)
+    assert found.iteration == 40
+    assert (run.run_dir, run.save) == (job.run_dir / "evaluation", "")
+    assert not found.is_done(config)
+
+
+def test_a_finished_run_whose_save_was_deleted_is_refused(job):
+    job.run_dir = job.folder / "run"
+    job.has_run(100, "checkpoint", outcome="completed")
+    with pytest.raises(RunRefused, match="choose another --save and --run-dir"):
+        job.prepare()
+
+
+def test_a_finished_run_starts_again_with_other_arguments(job):
+    saved(job.save, 100)
+    job.has_run(100, "checkpoint", outcome="completed")
+    (job.run_dir / "config.yaml").write_bytes(job.prepare().run.inputs["config.yaml"])
+    for arguments in (), ("--eval-iters", "50"):
+        job.script = Script(job.script.path, arguments, 8)
+        config, _, found = job.prepare()
+        assert found.is_done(config) == (not arguments)
 
 
 def test_the_run_directory_of_a_run_with_another_save_is_refused(job):

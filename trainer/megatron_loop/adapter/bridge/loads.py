@@ -55,7 +55,9 @@ class BridgeLoads:
 
         def edit(config: Any) -> None:
             checkpoint = config.checkpoint
-            checkpoint.load, checkpoint.ckpt_step = checkpoint.save, iteration
+            checkpoint.load = checkpoint.save
+            # With a step, Bridge does not look at its non-persistent checkpoints.
+            checkpoint.ckpt_step = None if self._folders.non_persistent else iteration
             checkpoint.finetune = checkpoint.load_main_params_from_ckpt = False
             checkpoint.load_optim = checkpoint.load_rng = True
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -26,6 +26,9 @@ class Folders(NamedTuple):
 
     save: str | None
     is_loaded: bool
+    non_persistent: int | None = None
+    """The iteration to load from the non-persistent checkpoints, 0 to load none of them, or None
+    to leave that to the flags."""
 
     def keep_in(self, settings: Any) -> None:
         """Set the attributes `save` and `load` of Megatron's flags or checkpoint config."""
@@ -137,14 +140,11 @@ class MegatronLoads:
             self._folders = self._folders._replace(is_loaded=True)
             args.load, args.ckpt_step = self._folders.save, iteration
             args.finetune = args.moe_use_upcycling = False
+            args.load_main_params_from_ckpt = False
             args.no_load_optim = args.no_load_rng = None
             args.pretrained_checkpoint = args.override_ckpt_iteration = None
 
-        def load(call: Call) -> Any:
-            with self._without_non_persistent_checkpoints():
-                return call()
-
-        self._edit_own_loads(edit, load)
+        self._edit_own_loads(edit)
 
     def load_as_at_job_start(self, iteration: int) -> None:
         """Make Megatron load the checkpoint of `iteration`, from which the job first started.
@@ -165,20 +165,17 @@ class MegatronLoads:
             elif iteration == 0 and latest_iteration(save):
                 args.load = None
 
-        self._edit_own_loads(edit, lambda call: call())
+        self._edit_own_loads(edit)
 
     def _keep_folders(self) -> None:
         for settings in _checkpoint_settings():
             self._folders.keep_in(settings)
 
-    def _edit_own_loads(
-        self, edit: Callable[[Namespace], None], load: Callable[[Call], Any]
-    ) -> None:
+    def _edit_own_loads(self, edit: Callable[[Namespace], None]) -> None:
         """Change how Megatron loads the job's own checkpoint, without affecting its other loads.
 
-        `edit` changes the flags, and `load` wraps `load_checkpoint`. Megatron later uses some of
-        the same flags to load a distillation teacher or the reference model of RL. Those loads must
-        see the flags as the user gave them.
+        `edit` changes the flags. Megatron later uses some of them to load a distillation teacher or
+        the reference model of RL. Those loads must see the flags as the user gave them.
         """
         given: dict[str, Any] = {}
         edited: dict[str, Any] = {}
@@ -193,18 +190,21 @@ class MegatronLoads:
             if getattr(args, "perform_rl_step", False) and args.load is None:
                 return call()
             vars(args).update(edited)
-            loaded = load(call)
+            with self._choosing_non_persistent():
+                loaded = call()
             vars(args).update(given)
             return loaded
 
         self._edit, self._load = note_and_edit, load_own
 
-    @staticmethod
-    def _without_non_persistent_checkpoints() -> AbstractContextManager[Any]:
-        """Hide non-persistent checkpoints, which Megatron would prefer if they were newer."""
+    def _choosing_non_persistent(self) -> AbstractContextManager[Any]:
+        """Hide non-persistent checkpoints but the plan's, since Megatron prefers a newer one."""
         from megatron.training import checkpointing
 
-        return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: -1)
+        if self._folders.non_persistent is None:
+            return nullcontext()
+        found = self._folders.non_persistent or -1
+        return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: found)
 
 
 def _checkpoint_settings() -> list[Any]:

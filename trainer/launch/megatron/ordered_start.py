@@ -1,0 +1,111 @@
+"""Finds the start that carries out an order, or refuses it. Rank 0 moves the files later."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from everstep.elastic.checkpoint.last_load import (
+    LastLoad,
+)
+from everstep.elastic.checkpoint.megatron_tracker import (
+    TRACKER,
+    iterations,
+    latest_iteration,
+)
+from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.elastic.snapshots.files import newest_on_disk
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.megatron.orders import Order
+from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
+from everstep.trainer.launch.resume import (
+    NotResumable,
+)
+
+
+def as_ordered(
+    tracked: MegatronStart, latest: MegatronStart, order: Order, config: RunConfig
+) -> MegatronStart:
+    """Return the start that the user has ordered. Raises NotResumable and OSError.
+
+    `tracked` starts from the tracker's checkpoint, and `latest` from any newer non-persistent one.
+    """
+    found, save, notes = latest, tracked.save, list(tracked.notes)
+    if order.tracker_was:
+        found = tracked
+        _check_exists(save, found.saved or 0, f"{save}/{TRACKER}")
+        notes.append(f"The tracker was set back from {order.tracker_was} to {found.saved}.")
+    if order.changes:
+        found = _with_new_flags(found, order.changes, config)
+        notes.append(f"The loading flags have changed ({order.changes}), and apply once.")
+    elif order.is_repeated:
+        found = replace(found, checkpoint=None)
+    assert found.earlier is not None
+    reached = [found.earlier.committed_steps, latest.iteration, order.tracker_was, found.saved or 0]
+    if (written := newest_on_disk(save)) is not None:
+        reached.append(written.step + 1)
+    # The step in flight may have begun a checkpoint.
+    abandoned = max(max(reached) + 1, found.abandoned)
+    notes.append(f"Any newer state moves to {save}/{SKIPPED} when training begins.")
+    return replace(
+        found, is_ordered=True, is_own_save=True, abandoned=abandoned, notes=tuple(notes)
+    )
+
+
+def _with_new_flags(found: MegatronStart, changes: str, config: RunConfig) -> MegatronStart:
+    """Return the start that changed flags select in a run with saved state. Raises NotResumable."""
+    load, save = config.megatron.load, found.save
+    changed = f"The loading flags have changed ({changes})"
+    is_from_save = is_same_folder(load.folder, save)
+    if load.folder and load.step:
+        _check_exists(load.folder, load.step, "--ckpt-step")
+    if is_from_save and load.renumbers:
+        raise NotResumable(
+            f"{changed}, so the job would count its iterations anew, and overwrite the checkpoints "
+            f"in {save}. Keep --load, and choose another --save and --run-dir."
+        )
+    if is_from_save and load.step:
+        iteration, source = load.step, save
+    elif is_from_save and found.checkpoint:
+        iteration, source = found.iteration, found.source
+    else:
+        iteration, source = as_flags_say(config.megatron)
+    if not source and is_from_save:
+        raise NotResumable(
+            f"{changed}, but they need a checkpoint, and {save} has only a snapshot. Resume with "
+            "the earlier flags, and stop the job once it trains, which saves a checkpoint."
+        )
+    if not source:
+        raise NotResumable(
+            f"{changed}, and now select no checkpoint. To resume, give --load {save}. {ANEW}"
+        )
+    if not iteration and Path(source).resolve().is_relative_to(Path(save).resolve()):
+        raise NotResumable(
+            f"{changed}, so the job would start over from {source}, inside its own --save. Choose "
+            "another --save and --run-dir."
+        )
+    return replace(found, iteration=iteration, source=source, checkpoint=None)
+
+
+def _check_exists(folder: str, iteration: int, named_by: str) -> None:
+    # With --freeze-all-layers, the tracker is all that Megatron saves.
+    there = iterations(folder)
+    if iteration not in there and (there or latest_iteration(folder) is None):
+        raise NotResumable(
+            f"{named_by} names iteration {iteration}, but {folder} has no such checkpoint. Name "
+            f"one that it has: {', '.join(map(str, there)) or 'none'}."
+        )
+
+
+def as_ordered_before(found: MegatronStart, last: LastLoad, config: RunConfig) -> MegatronStart:
+    """Return the start of a job that ended before it had saved the result of changed flags."""
+    load, iteration, source = config.megatron.load, last.iteration, found.save
+    if not is_same_folder(load.folder, found.save):
+        iteration, source = as_flags_say(config.megatron)
+    if not source:
+        raise NothingSaved(
+            f"The run has saved no checkpoint since it loaded {load.folder}, which now has none. "
+            "Check that the storage is mounted."
+        )
+    return replace(found, iteration=iteration, source=source, checkpoint=None, is_ordered=True)
