@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from everstep.trainer.config import checkpoint_flags
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
@@ -140,6 +141,9 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
 
 
 def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
+    if checkpoint_flags.trains_nothing(vars(args)):
+        # --save belongs to the run that this job only reads.
+        return {"every_seconds": None}
     if not args.save:
         notes.append("There is no --save, so the run is lost if the job ends or loses snapshots.")
         return {"every_seconds": None}
@@ -174,6 +178,8 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "guests": _guests(args),
         "load": _load(args) or None,
     }
+    if checkpoint_flags.trains_nothing(vars(args)):
+        found["why_no_snapshots"] = checkpoint_flags.TRAINS_NOTHING
     return {name: value for name, value in found.items() if value is not None}
 
 
@@ -229,6 +235,7 @@ def _load(args: Namespace) -> dict[str, Any]:
         "finetune": args.finetune or None,
         "iteration": iteration,
         "pretrained": _absolute(args.pretrained_checkpoint),
+        "resets": checkpoint_flags.given(checkpoint_flags.Treatment.RESETS, vars(args)) or None,
     }
     return {name: value for name, value in found.items() if value is not None}
 
