@@ -9,14 +9,14 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Callable, Mapping
-from functools import partial, wraps
+from functools import partial
 from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from everstep.trainer.megatron_loop.adapter import origins
 from everstep.trainer.megatron_loop.adapter.names import Name
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, positional_names
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, disguised, positional_names
 
 Declared = list[tuple[type | None, Callable[..., Any]]]
 """Hooks with their classes, from the innermost to the outermost. A permanent one has no class."""
@@ -98,14 +98,14 @@ class Patch:
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         function, running = getattr(*place), self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
+        new_call = Call
 
-        @wraps(function)
         def entry(*given: Any, **named: Any) -> Any:
             if self._is_idle:
                 return function(*given, **named)
             inner, outer = self._inner if is_megatrons else [], running.function
             if outer is not None and outer is not function:
-                return Call(function, names, given, named, inner)()
+                return new_call(function, names, given, named, inner)()
             # Layers are called too often to look for the script's assignments.
             follows = not (self._is_method or (self.is_helper and self._was_called))
             self._was_called, self._is_idle = True, not (self._inner or self._outer)
@@ -114,16 +114,16 @@ class Patch:
             running.function = function
             try:
                 if hooks := inner + self._outer:
-                    return hooks.pop()(Call(function, names, given, named, hooks))
+                    return hooks.pop()(new_call(function, names, given, named, hooks))
                 return function(*given, **named)
             finally:
                 running.function = outer
                 if follows:
                     self._on_call()
 
-        _entries[entry] = self
-        self._assigned[place] = entry
-        setattr(*place, entry)
+        self._assigned[place] = hooked = disguised(entry, function)
+        _entries[hooked] = self
+        setattr(*place, hooked)
 
 
 def _bound(declared: Declared, attached: Mapping[type, object]) -> Hooks:

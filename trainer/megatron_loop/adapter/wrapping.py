@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import wraps
+from functools import update_wrapper
+from types import FunctionType
 from typing import Any
 
 
@@ -65,12 +66,24 @@ def positional_names(signature: inspect.Signature) -> list[str]:
 def wrap(function: Callable[..., Any], wrapper: Callable[[Call], Any]) -> Callable[..., Any]:
     """Return a function that passes each call of `function` to `wrapper`."""
     names = positional_names(inspect.signature(function))
+    new_call = Call
 
-    @wraps(function)
     def wrapped(*given: Any, **named: Any) -> Any:
-        return wrapper(Call(function, names, given, named))
+        return wrapper(new_call(function, names, given, named))
 
-    return wrapped
+    return disguised(wrapped, function)
+
+
+def disguised(wrapper: Callable[..., Any], function: Callable[..., Any]) -> Callable[..., Any]:
+    """Make `wrapper`, which must use no global names, look like `function`.
+
+    Patch libraries edit the source of Megatron's functions, and compile it in their `__globals__`.
+    `inspect.getsource` sees through a wrapper, so the globals must be those of that source too.
+    """
+    home = getattr(inspect.unwrap(function), "__globals__", {})
+    if home.get("__name__", "").startswith("megatron"):
+        wrapper = FunctionType(wrapper.__code__, home, closure=wrapper.__closure__)
+    return update_wrapper(wrapper, function)
 
 
 def around(owner: object, name: str, wrapper: Callable[[Call], Any]) -> None:

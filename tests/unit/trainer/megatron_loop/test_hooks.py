@@ -195,3 +195,12 @@ def test_the_parameter_check_looks_through_a_wrapper_that_takes_anything(fork):
     assert "parameter gone" in feature(Iteration, "megatron.fork:log(gone)").why_off()
     hook_loop(Iteration, "megatron.fork:log(model, iteration)")
     assert fork.log("model", 7) == 7
+
+
+def test_a_hooked_function_can_be_compiled_again_in_its_globals(fork):
+    hooks.install([feature(Inner, "megatron.fork:run")])
+    hooks.attach(Inner())
+    assert fork.run.__globals__ is vars(fork) and fork.run() == "inner(step)"
+    exec("def run(): return step() * 2", fork.run.__globals__)
+    hooks.follow_script()
+    assert fork.run() == "inner(stepstep)"
