@@ -15,6 +15,8 @@ from everstep.elastic.config.cluster import MOST_DEVICES
 
 SCRIPT_MODEL: Final = "__main__:model"
 """The model.provider of a job whose script builds the model."""
+_ARGUMENT: Final = re.compile(r"(?<=\s)(--?[a-zA-Z][\w.-]*|\+*[\w.]+=\S+)")
+"""A flag, or an override such as Bridge's `train.train_iters=5`."""
 NumaBinding = Literal["node", "socket", "exclusive", "core-complex"]
 
 
@@ -67,6 +69,15 @@ def split_arguments(line: str) -> list[str]:
     """Split a command line as a shell would, but expand nothing. Raises ValueError."""
     # shlex keeps escaped line breaks, and would see a comment in the middle of a word.
     kept_or_dropped = r"""('[^']*'|"(?:\\.|[^"\\])*"|\\[^\n]#?)|\\\n|(?<!\S)#[^\n]*"""
+    # A YAML block after `|` keeps the line breaks that end its comments, and its last one.
+    if not (line.endswith("\n") and "\n" in line.strip()):
+        for found in re.finditer(kept_or_dropped, line, flags=re.DOTALL):
+            if found[0].startswith("#") and (hidden := _ARGUMENT.findall(found[0])):
+                raise ValueError(
+                    f"script.arguments: A comment hides {', '.join(hidden)}, because it runs to "
+                    "the end of its line, and YAML joins the lines after `>`. Begin the text with "
+                    "`|` instead, or remove the comment."
+                )
     try:
         return shlex.split(re.sub(kept_or_dropped, r"\1", line, flags=re.DOTALL))
     except ValueError as error:

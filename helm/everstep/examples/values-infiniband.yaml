@@ -4,7 +4,7 @@ nodes: 4
 gpusPerNode: 8
 volume: {claim: team-data, path: /data}
 script: /opt/Megatron-LM/pretrain_gpt.py
-args: >-
+args: |
   --num-layers 32 --hidden-size 4096 --num-attention-heads 32
   --seq-length 4096 --max-position-embeddings 4096
   --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
+import yaml
 
 from everstep.elastic.launch.same_job import check_code, check_settings
 from everstep.elastic.launch.stored_job import NoJob
@@ -122,3 +123,16 @@ def test_arguments_are_split_as_bash_splits_them():
     line = "--a 1e-3 \\\n --b 'x # y' \\\n --c=d#e \"it's\" '' f\\ #g # it's a comment\n"
     words = subprocess.check_output(["bash", "-c", f"printf '%s\\n' {line}"], text=True)
     assert split_arguments(line) == words.splitlines()
+
+
+@pytest.mark.parametrize("style", [">", ">-"])
+@pytest.mark.parametrize("later", ["--bf16", "train.train_iters=5"])
+def test_a_comment_that_hides_the_arguments_of_later_lines_is_refused(style, later):
+    lines = f"\n  --lr 1  # raised on Monday\n  {later}\n"
+    with pytest.raises(ValueError, match=f"comment hides {later}"):
+        split_arguments(yaml.safe_load(style + lines))
+    assert split_arguments(yaml.safe_load(f"|{lines}  # --fp16\n")) == ["--lr", "1", later]
+
+
+def test_a_comment_without_arguments_and_a_quoted_hash_are_accepted():
+    assert split_arguments("--a 'x # --b' # a well-known value") == ["--a", "x # --b"]
