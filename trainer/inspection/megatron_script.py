@@ -6,13 +6,22 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from argparse import Namespace
+from dataclasses import dataclass, replace
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, Final, NoReturn
 
 import msgspec
+import torch
 
+from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.planning.explain import few
+from everstep.ntp.common.without_triton import tolerate_missing_triton
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config import checkpoint_flags
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import MOST_STEPS
@@ -20,6 +29,8 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
 from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
 from everstep.trainer.inspection.nvlink_neighbors import neighbor_settings
+from everstep.trainer.inspection.private_files import intercept
+from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_of
 from everstep.trainer.launch.megatron.command_form import variables_for_reading
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import (
@@ -38,24 +49,129 @@ from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, delayed_scaling
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
+from everstep.trainer.megatron_loop.adapter.stand_ins import find_gpu
 from everstep.trainer.megatron_loop.adapter.steps import skips
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
+from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
+from everstep.trainer.script import snapshot
+from everstep.trainer.script.execs import Exec, on_exec
+from everstep.trainer.script.tracebacks import users_traceback
+
+_MOST_EXECS: Final = 5
+_LAUNCHERS: Final = ("torch.distributed.run", "torch.distributed.launch")
+_CRASHES: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE)
 
 
 def read(question: bytes) -> Flags:
-    """Return the job settings that follow from the flags of a JSON-encoded Script."""
-    script = msgspec.json.decode(question, type=Script)
+    """Return the job settings for a question of `launch.megatron.flags.read_flags`."""
+    script, visible, folders = msgspec.json.decode(
+        question, type=tuple[Script, str | None, list[str]]
+    )
     os.environ.update(variables_for_reading(script.world_size))
-    notes: list[str] = []
-    try:
-        return _read(script, notes)
-    except NoHooks as error:
+    gpu = find_gpu(visible)
+    outcome, left = outcome_of(lambda process: _Read(script, gpu, process).run(*folders))
+    if isinstance(outcome, ModelRefused):
+        raise outcome
+    flags: Flags = _after_death(script, outcome.code) if isinstance(outcome, Died) else outcome
+    if left:
+        flags.notes.append(
+            f"WARNING: Reading the script has created {', '.join(few([*map(str, left)]))}, "
+            "because it writes over 1 GiB, or passes new files to native code or another program."
+        )
+    return flags
+
+
+def resume(kept: int) -> NoReturn:
+    """Continue a read in the interpreter that the script has executed."""
+    with Connection(kept) as file:
+        state, code = file.recv()
+    if code is not None:
+        snapshot.switch_to(code)
+    tolerate_missing_triton()
+    _Read.run(state)
+
+
+@dataclass(frozen=True)
+class _Read:
+    """The read of a script, after so many `execs` by scripts that used these `files`."""
+
+    script: Script
+    gpu: SimpleNamespace
+    process: ReadProcess
+    execs: int = 0
+    files: tuple[str, ...] = ()
+
+    def run(self, *folders: str) -> NoReturn:
+        found, before = reading.Findings(), set(sys.modules)
+        hooks.attach(grids := Grids())
+
+        def files() -> tuple[str, ...]:
+            return *self.files, self.script.path, *_imported_since(before)
+
+        def end(outcome: Namespace | BaseException) -> NoReturn:
+            answer: Flags | ModelRefused
+            try:
+                if isinstance(outcome, BaseException):
+                    raise outcome
+                flags = _flags(self.script, outcome, grids, found, self.execs)
+                new = tuple(str(path) for path in self.process.files.created if path.is_dir())
+                answer = msgspec.structs.replace(flags, files=files(), folders=new)
+            except BaseException as error:
+                answer = _after_error(self.script, error, found.notes)
+            self.process.end(answer, found.error)
+
+        def follow(made: Exec | None) -> NoReturn:
+            if made is None or made.script.module in _LAUNCHERS or self.execs == _MOST_EXECS:
+                why = f"the script trains in another process; exec only `{sys.executable} SCRIPT`"
+                end(NoHooks(why))
+            replace(self, script=made.script, execs=self.execs + 1, files=files())._exec(made)
+
+        on_exec(self.script, follow)
+        self.process.files.install()
+        for folder in folders:
+            Path(folder).mkdir(parents=True, exist_ok=True)
+        # `torch.save` opens its file in native code.
+        intercept(torch.serialization, "_open_zipfile_writer", self.process.files.change)
+        reading.read(self.script, self.gpu, found, end)
+
+    def _exec(self, made: Exec) -> NoReturn:
+        kept = Connection(memfd_create("read"))
+        kept.send((self, snapshot.current()))
+        os.lseek(kept.fileno(), 0, os.SEEK_SET)
+        for descriptor in kept.fileno(), self.process.keeper:
+            os.set_inheritable(descriptor, True)
+        made.environment["CUDA_VISIBLE_DEVICES"] = ""
+        made.start_python(f"from {__name__} import resume; resume({kept.fileno()})")
+
+
+def _imported_since(before: set[str]) -> list[str]:
+    new = (module for name, module in [*sys.modules.items()] if name not in before)
+    # Asking a lazy module for an attribute may import it.
+    paths = (getattr(it, "__dict__", {}).get("__file__") for it in (*new, sys.modules["__main__"]))
+    return [path for path in paths if isinstance(path, str)]
+
+
+def _after_death(script: Script, code: int) -> Flags:
+    how = signal.Signals(-code).name if code < 0 else f"exit code {code}"
+    if code < 0 and -code not in _CRASHES:
+        raise Inconclusive(f"Reading {script.path} was ended by {how}. Check the host's memory.")
+    why = (
+        f"the script ended with {how} when it was read without a GPU and other ranks; let it reach "
+        "pretrain while TORCHELASTIC_RUN_ID is `read`"
+    )
+    return without_hooks(script, why)
+
+
+def _after_error(script: Script, error: BaseException, notes: list[str]) -> Flags | ModelRefused:
+    if isinstance(error, ModelRefused):
+        return error
+    if isinstance(error, NoHooks):
         why = str(error)
-    except AttributeError as error:
-        if not isinstance(error.obj, Namespace):
-            raise
+    elif isinstance(error, AttributeError) and isinstance(error.obj, Namespace):
         why = f"this Megatron has no args.{error.name}; {reading.NEWER_MEGATRON}"
+    else:
+        return refusal_for(error, f"Reading {script.path} raised:\n{users_traceback(error)}")
     flags, args = without_hooks(script, why), reading.parsed_flags()
     # The other notes are about flags that the hooks would have switched off.
     flags.notes.extend(note for note in notes if note.startswith("WARNING"))
@@ -68,10 +184,10 @@ def read(question: bytes) -> Flags:
     return msgspec.structs.replace(flags, own_save=save)
 
 
-def _read(script: Script, notes: list[str]) -> Flags:
-    before = set(sys.modules)
-    hooks.attach(grids := Grids())
-    args, imports = reading.flags_of(script, notes)
+def _flags(
+    script: Script, args: Namespace, grids: Grids, found: reading.Findings, execs: int
+) -> Flags:
+    notes = found.notes
     if getattr(args, "bridge", False):
         library.use(Bridge())
     if why := features.why_no_hooks():
@@ -83,7 +199,7 @@ def _read(script: Script, notes: list[str]) -> Flags:
     notes += delayed_scaling.checkpoint_warnings(args)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
-    settings = {
+    settings: dict[str, dict[str, Any]] = {
         "script": {"world_size": args.world_size},
         "parallel": {
             "tensor": tensor,
@@ -95,24 +211,20 @@ def _read(script: Script, notes: list[str]) -> Flags:
         "checkpoint": _checkpoint(args, train["steps"], notes),
     }
     add_grids(settings, args, grids)
-    # Asking a lazy module for an attribute may import it.
-    modules = (
-        getattr(module, "__dict__", {})
-        for name, module in [*sys.modules.items()]
-        if name not in before
-    )
-    files = tuple(
-        path for namespace in modules if isinstance(path := namespace.get("__file__"), str)
-    )
-    # A wrapper starts Python only once the rank is known, so nothing can be preloaded.
-    imports = () if script.wrapper else imports
+    if execs:
+        settings["megatron"]["why_not_in_place"] = "the script must exec Python for each new rank"
+    # A wrapper or an exec starts Python only once the rank is known, so nothing can be preloaded.
+    imports = () if script.wrapper or execs else tuple(found.imports)
     if not preloading.reaches_loop(imports):
         why = "the script patches a library or joins its peers before that"
         if script.wrapper:
             why = "it runs under a wrapper (--numa-binding needs none)"
+        elif execs:
+            why = "it executes a new Python"
         notes.append(f"Each recovery waits for the script to import Megatron, because {why}.")
     missing = installation.missing_here(args)
-    return Flags(settings, notes, files, tuple(map(str, sys.path)), missing, imports)
+    path, start = tuple(map(str, sys.path)), snapshot.Start(found.variables, execs)
+    return Flags(settings, notes, (), path, missing, imports, start=start, supplied=found.supplied)
 
 
 def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:

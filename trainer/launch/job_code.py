@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from everstep.elastic.allocation.node_membership import NodeMembership
 from everstep.elastic.allocation.node_rendezvous import current_start
 from everstep.elastic.launch.code import Code, stored_digests
@@ -59,7 +61,10 @@ def keep_code(config: RunConfig) -> None:
 
 
 def final_code(
-    files: Iterable[str], search_path: Sequence[str], imports: Sequence[snapshot.Import] = ()
+    files: Iterable[str],
+    search_path: Sequence[str],
+    imports: Sequence[snapshot.Import] = (),
+    start: snapshot.Start | None = None,
 ) -> Code | None:
     """Add the imported modules to the snapshot of the user's code, and return the job's `Code`.
 
@@ -70,6 +75,7 @@ def final_code(
         return None
     if not kept.is_complete:
         kept = user_files.completed(kept, files, search_path, imports)
+        kept = replace(kept, start=start or kept.start)
     path = snapshot.hold(kept)
     return Code(kept.digests(), path)
 

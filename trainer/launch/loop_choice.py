@@ -102,6 +102,13 @@ class Command(ABC):
         Raises ModelRefused or ConfigError if that loop cannot run the job.
         """
 
+    @abstractmethod
+    def try_own_loop(self) -> None:
+        """Raise ModelRefused if everstep's loop cannot read the script.
+
+        That loop's own read lets the script change files, which a mistyped flag must not cause.
+        """
+
     def needs_megatron(self) -> bool:
         """Return whether everstep's loop is out of the question, without running the script."""
         return False
@@ -160,6 +167,7 @@ def _new_job(command: Command) -> ScriptJob:
         return _on_everstep(command, why)
     if job.flags and job.flags.missing and not command.is_dry_run:
         with suppress(ModelRefused, ConfigError):
+            command.try_own_loop()
             return command.on("everstep")._replace(why=job.flags.missing)
     return job._replace(why="that is the default on GPUs", is_default=True)
 
@@ -186,6 +194,7 @@ def _on_everstep(command: Command, why: str) -> ScriptJob:
 def _after_refusal(command: Command, refusal: str) -> ScriptJob:
     """Fall back to everstep's own training loop for a job that cannot run on Megatron's."""
     try:
+        command.try_own_loop()
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
     except (ModelRefused, ConfigError) as error:
         if str(error) != refusal:

@@ -25,6 +25,7 @@ from everstep.trainer.launch.megatron.flags import (
     job_settings,
     keeping_save,
     read_flags,
+    try_own_loop,
     why_unread,
     without_hooks,
 )
@@ -61,7 +62,7 @@ class Launch(Command):
         job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
         if job.flags and not (self.is_dry_run or job.config.megatron.why_no_hooks):
             # With the complete snapshot, preparing the run does not read the script again.
-            final_code(job.flags.files, job.flags.search_path, job.flags.imports)
+            final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
         return job
 
     def needs_megatron(self) -> bool:
@@ -75,7 +76,7 @@ class Launch(Command):
 
     def on(self, loop: str) -> ScriptJob:
         """Return the command's job for the training loop `loop`, Megatron's or everstep's."""
-        workers = self.nodes * (self.per_node or count_accelerators() or 0)
+        workers = self._workers()
         if self.nodes > 1 and not workers:
             raise ValueError(
                 f"--nnodes {self.nodes}: No GPUs were found to count the workers of a node. Give "
@@ -86,6 +87,13 @@ class Launch(Command):
             return self._on_megatron(script)
         found = job_of(script, self.nodes, read_script(script))
         return ScriptJob(self._loaded(found.settings), found.notes)
+
+    def try_own_loop(self) -> None:
+        """Read the script for everstep's loop, without changing any files."""
+        try_own_loop(replace(self.script, world_size=self._workers()))
+
+    def _workers(self) -> int:
+        return self.nodes * (self.per_node or count_accelerators() or 0)
 
     def _on_megatron(self, script: Script) -> ScriptJob:
         cluster = self._cluster()

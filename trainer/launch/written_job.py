@@ -26,7 +26,7 @@ from everstep.trainer.config.script import Script, ScriptConfig
 from everstep.trainer.config.short_job import is_short, short_job
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
-from everstep.trainer.launch.megatron.flags import check_against_flags, read_flags
+from everstep.trainer.launch.megatron.flags import check_against_flags, read_flags, try_own_loop
 from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.script_command import read_short_job
 
@@ -84,7 +84,7 @@ def load_for(
     else:
         job = chosen_job(written)
     if job.flags:
-        final_code(job.flags.files, job.flags.search_path, job.flags.imports)
+        final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
     if not job.config.on_megatron_loop:
         print(job.warning if use.trains and job.warning else job.choice, file=sys.stderr)
     return job.config
@@ -126,6 +126,10 @@ class _WrittenJob(Command):
             elif name != "megatron":
                 settings[name] = settings.get(name, {}) | dict(_for_everstep(name, section))
         return ScriptJob(self._loaded(settings), [])
+
+    def try_own_loop(self) -> None:
+        open_script(self.script)
+        try_own_loop(self.script)
 
     def _loaded(self, settings: dict[str, Any]) -> RunConfig:
         return load_settings(settings, str(self.path), self.overrides, self.allocation)

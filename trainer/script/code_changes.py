@@ -25,7 +25,7 @@ class _Changes(msgspec.Struct, frozen=True):
 def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
     """Encode the delta from `old` to `new` for `with_changes`. It is empty if nothing changed."""
     paths = changed_paths(old, new)
-    if not paths and old.entry == new.entry:
+    if not paths and (old.entry, old.start) == (new.entry, new.start):
         return b""
     files = {path: new.files[path] for path in paths if path in new.files}
     changes = _Changes(replace(new, files=files), tuple(sorted(paths - files.keys())))

@@ -60,6 +60,15 @@ class Import(msgspec.Struct, frozen=True):
     appended: tuple[str, ...] = ()
 
 
+class Start(msgspec.Struct, frozen=True):
+    """What a rank on Megatron's loop must know before it runs the script."""
+
+    variables: dict[str, str] = {}
+    """The environment variables that Megatron needs, and that the command lacks."""
+    execs: int = 0
+    """How often the script replaces itself with a new Python before it trains."""
+
+
 class Snapshot(msgspec.Struct, frozen=True):
     """A copy of the user's code at one moment."""
 
@@ -79,6 +88,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     code once."""
     imports: tuple[Import, ...] = ()
     """The imports of that run which may be made before the script starts, on Megatron's loop."""
+    start: Start = Start()
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Any, Final
 
@@ -40,6 +41,11 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """The script's imports of libraries, which a standby process may make in advance."""
     own_save: str | None = None
     """The --save of a script that runs without hooks, if it is known. everstep never uses it."""
+    start: snapshot.Start = snapshot.Start()
+    supplied: list[str] = []
+    """A sentence for each switch or variable that the command lacks, and that the ranks get."""
+    folders: tuple[str, ...] = ()
+    """The directories that the script made, and that were discarded after the read."""
 
 
 def why_unread(script: Script, protection: str) -> str:
@@ -75,30 +81,52 @@ def without_hooks(script: Script, why: str) -> Flags:
     return Flags(settings, [], (), ())
 
 
-def read_flags(script: Script) -> Flags:
-    """Have Megatron parse and validate the flags of a script. Raises ModelRefused."""
+def read_flags(script: Script, *folders: str) -> Flags:
+    """Have Megatron parse and validate the flags of a script. Raises ModelRefused.
+
+    The script sees `folders` as if they existed.
+    """
     wrapper, notes = list[str](), []
     if script.wrapper and python_prefix((*script.wrapper, sys.executable)):
         variables = map("=".join, variables_for_reading(script.world_size).items())
         wrapper = ["env", *variables, *script.wrapper]
     elif script.wrapper:
         notes = [f"{script.wrapper[0]} does not work here, so the script was read without it."]
-    flags = run_in_subprocess(
-        f"{READING}:read", msgspec.json.encode(script), Flags, f"reading {script.path}", wrapper
-    )
+    question = msgspec.json.encode((script, os.environ.get("CUDA_VISIBLE_DEVICES"), folders))
+    flags = run_in_subprocess(f"{READING}:read", question, Flags, f"reading {script.path}", wrapper)
     flags.notes.extend(notes)
+    # Unlike the notes, these depend on the machine, so a job file cannot have said them.
+    for sentence in flags.supplied:
+        print(sentence, file=sys.stderr)
     return flags
+
+
+def try_own_loop(script: Script) -> None:
+    """Raise ModelRefused if everstep's loop cannot read a script, and spare the user's files."""
+    function = "everstep.trainer.inspection.read_process:try_own_loop"
+    run_in_subprocess(function, msgspec.json.encode(script), bool, "trying everstep's loop")
 
 
 def keeping_save(
     script: Script, flags: Flags, first: str, *, is_new_command: bool = False
 ) -> Flags:
     """Return `flags` with the run's `first` --save, if the script names a new one each time."""
+
+    def read_again() -> dict[str, dict[str, Any]]:
+        # A script may number its runs by the directories that it finds, or insist on a new one.
+        try:
+            again = read_flags(script, *flags.folders).settings
+        except ModelRefused:
+            if not flags.folders:
+                raise
+            again = read_flags(script).settings
+        return flags.settings if again["megatron"].get("why_no_hooks") else again
+
     settings = with_first_save(
         script,
         flags.settings,
         first,
-        lambda: read_flags(script).settings,
+        read_again,
         is_new_command=is_new_command,
     )
     if settings is None:
@@ -162,7 +190,7 @@ def job_code(config: RunConfig) -> Code | None:
         return final_code((), ())
     flags = read_flags(script)
     check_against_flags(config, script, flags)
-    return final_code(flags.files, flags.search_path, flags.imports)
+    return final_code(flags.files, flags.search_path, flags.imports, flags.start)
 
 
 def _deadlines(given: dict[str, Any]) -> dict[str, float]:

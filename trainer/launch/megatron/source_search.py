@@ -16,6 +16,7 @@ from everstep.trainer.script.snapshot import Snapshot
 
 _MAY_LEAD_THERE: Final = re.compile(
     rb"(?i:megatron)|everstep|sys\.path|\b(runpy|importlib|pkgutil|hydra|__import__|exec)\b"
+    rb"|\bexec[lv]p?e?\b"
 )
 _IMPORTS_IT: Final = re.compile(rb"""(import |from |["'])(megatron|everstep)\b""")
 _IMPORT: Final = re.compile(rb"(?:^|[;:])[ \t]*(?:from +(\w+)\S* +import|import +([\w., ]+))", re.M)

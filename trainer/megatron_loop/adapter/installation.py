@@ -1,65 +1,97 @@
-"""Finds the packages and settings that a script's flags need and this machine lacks.
+"""Finds what a script's flags need and this machine lacks, and makes up for it where it can.
 
-Megatron itself would notice that they are missing only after its ranks have started.
+Megatron itself would stop once its ranks have started, and ask for another flag or variable.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 from argparse import Namespace
-from collections.abc import Iterator
-from contextlib import suppress
 from importlib.util import find_spec
+from typing import Any, Final
 
-BLACKWELL = 10
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+BLACKWELL: Final = 10
 """The major compute capability of Blackwell GPUs."""
+_CONNECTIONS: Final = "CUDA_DEVICE_MAX_CONNECTIONS"
+_WANT_MORE_CONNECTIONS: Final = (
+    "use_torch_fsdp2",
+    "use_megatron_fsdp",
+    "overlap_moe_expert_parallel_comm",
+)
 
 
 def missing_here(args: Namespace) -> str:
-    """Describe a package or setting that Megatron's flags need and this machine lacks.
+    """Describe a missing package that no switch makes up for, or return "".
 
-    Returns "" if nothing is missing. The check assumes Megatron's standard layers. A script may use
-    other layers, so the result is never a reason to reject a job.
+    The check assumes Megatron's standard layers. A script may use other layers, so the result is
+    never a reason to reject a job.
     """
-    return next(_missing(args), "")
+    if args.transformer_impl != "local" and not _has("transformer_engine"):
+        return f"--transformer-impl {args.transformer_impl} needs Transformer Engine"
+    if _has_torchs_norms(args) and args.sequence_parallel:
+        return "torch's norms in Megatron's local layers do not take --sequence-parallel"
+    return ""
 
 
-def _missing(args: Namespace) -> Iterator[str]:
-    has_engine = find_spec("transformer_engine") is not None
-    if args.transformer_impl != "local" and not has_engine:
-        yield f"--transformer-impl {args.transformer_impl} needs Transformer Engine"
-    if args.apply_rope_fusion and not has_engine:
-        yield "Megatron needs Transformer Engine or --no-rope-fusion"
-    if args.gradient_accumulation_fusion and not find_spec("fused_weight_gradient_mlp_cuda"):
-        yield "Megatron needs Apex or --no-gradient-accumulation-fusion"
-    if args.transformer_impl == "local":
-        yield from _missing_for_local_layers(args)
+def missing_variables(args: Namespace, capability: int) -> dict[str, str]:
+    """Return the unset variables without which Megatron-LM rejects its flags on such a GPU."""
     is_divided = args.tensor_model_parallel_size * args.context_parallel_size > 1
-    is_set = os.environ.get("CUDA_DEVICE_MAX_CONNECTIONS") == "1"
-    is_exempt = args.use_torch_fsdp2 or args.use_megatron_fsdp
-    is_exempt = is_exempt or args.overlap_moe_expert_parallel_comm
-    if is_divided and not (is_set or is_exempt) and _has_gpu_before_blackwell():
-        yield "Megatron needs CUDA_DEVICE_MAX_CONNECTIONS=1 on these GPUs"
+    is_exempt = capability >= BLACKWELL or any(map(vars(args).get, _WANT_MORE_CONNECTIONS))
+    if is_divided and not is_exempt and not os.environ.get(_CONNECTIONS):
+        return {_CONNECTIONS: "1"}
+    return {}
 
 
-def _missing_for_local_layers(args: Namespace) -> Iterator[str]:
-    is_half = args.fp16 or args.bf16
-    if is_half and args.masked_softmax_fusion and not find_spec("scaled_masked_softmax_cuda"):
-        yield "Megatron's local layers need Apex or --no-masked-softmax-fusion"
-    if args.normalization == "RMSNorm" or not find_spec("apex"):
-        if not args.no_persist_layer_norm:
-            yield "torch's norms in Megatron's local layers need --no-persist-layer-norm"
-        if args.sequence_parallel:
-            yield "torch's norms in Megatron's local layers do not take --sequence-parallel"
+def switch_off_fusions(settings: Any) -> list[str]:
+    """Switch off the fusions that lack kernels, in flags or a model's config, and return notes."""
+    notes = []
+
+    def switch(name: str, value: bool, why: str) -> None:
+        if bool(getattr(settings, name, value)) != value:
+            setattr(settings, name, value)
+            flag = "--no-" + name.removeprefix("no_").removeprefix("apply_").replace("_", "-")
+            spelled = flag if isinstance(settings, Namespace) else f"model.{name}={value}"
+            notes.append(f"{spelled}: Set on this machine, because {why}.")
+
+    if not _has("fused_weight_gradient_mlp_cuda"):
+        switch("gradient_accumulation_fusion", False, "Apex's kernel is not installed")
+    if not (_has("transformer_engine") or _has("fused_rotary_positional_embedding")):
+        switch("apply_rope_fusion", False, "Transformer Engine is not installed")
+    has_fused_softmax = _is_local(settings) and (settings.fp16 or settings.bf16)
+    if has_fused_softmax and not _has("scaled_masked_softmax_cuda"):
+        switch("masked_softmax_fusion", False, "Apex's kernel is not installed")
+    if _has_torchs_norms(settings):
+        for name, value in ("no_persist_layer_norm", True), ("persist_layer_norm", False):
+            switch(name, value, "the local layers use torch's norms")
+    return notes
 
 
-def _has_gpu_before_blackwell() -> bool:
-    """Return whether GPU 0 predates Blackwell. This uses NVML, as CUDA sees no GPU here."""
-    with suppress(ImportError):
-        import pynvml
+def _validate(call: Call) -> Any:
+    # Validation itself switches off the fusions that the model does not use.
+    result = call()
+    switch_off_fusions(call.arguments["args"])
+    return result
 
-        with suppress(pynvml.NVMLError):
-            pynvml.nvmlInit()
-            gpu = pynvml.nvmlDeviceGetHandleByIndex(0)
-            return bool(pynvml.nvmlDeviceGetCudaComputeCapability(gpu)[0] < BLACKWELL)
-    return False
+
+MISSING_KERNELS: Final = Feature(
+    "switching off fusions without kernels",
+    "Megatron names the flags that it needs.",
+    permanent={"megatron.training.arguments:validate_args(args)": _validate},
+)
+
+
+def _is_local(settings: Any) -> bool:
+    return getattr(settings, "transformer_impl", None) == "local"
+
+
+def _has_torchs_norms(settings: Any) -> bool:
+    return _is_local(settings) and (settings.normalization == "RMSNorm" or not _has("apex"))
+
+
+def _has(module: str) -> bool:
+    # A script may supply its own kernels, as a module without a spec.
+    return sys.modules.get(module) is not None or find_spec(module) is not None

@@ -3,6 +3,8 @@
 This works on a login node. It builds no model and no data set, and needs neither a GPU nor the
 packages with GPU kernels. It changes the process permanently, so the launcher runs it in a
 subprocess. The script imports its Megatron itself, and only then are the hooks installed.
+
+No hook raises an exception into the script, whose handlers might clean up or swallow it.
 """
 
 from __future__ import annotations
@@ -14,11 +16,13 @@ import re
 import sys
 import traceback
 from argparse import ArgumentParser, Namespace
-from dataclasses import dataclass, fields
-from functools import partial, wraps
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field, fields
+from functools import partial
 from importlib.util import find_spec
 from math import lcm
-from types import SimpleNamespace
+from types import SimpleNamespace, TracebackType
 from typing import Any, Final, NoReturn
 
 import torch
@@ -27,15 +31,22 @@ from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import hidden_checkout
-from everstep.trainer.megatron_loop.adapter import features, hooks, imports, preloading
+from everstep.trainer.megatron_loop.adapter import (
+    features,
+    hooks,
+    imports,
+    installation,
+    preloading,
+)
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
 from everstep.trainer.megatron_loop.adapter.names import Name, in_module
+from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN, NoHooks, Tripwires
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
-from everstep.trainer.model.in_subprocess import refusal_for
+from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.recipe import RUNNING, Called
 from everstep.trainer.script.tracebacks import users_frames, users_traceback
@@ -47,8 +58,11 @@ _LACKS_HERE: Final = re.compile(
 """The errors that mean that this machine lacks something, and not that the job is invalid."""
 _NEEDS_GPU: Final = re.compile(
     r"No (CUDA|HIP) GPUs|NVIDIA driver|not compiled with CUDA|torch\.cuda\.|\.cuda\(|\bnvml[A-Z]"
+    "|CUDA_VISIBLE_DEVICES|no CUDA-capable"
 )
 """The errors, and the failing lines, that show that a script needs a real GPU."""
+_MISTAKES: Final = (SyntaxError, NameError, ImportError)
+_ENDED: Final = f"the script ended without calling pretrain; {CALL_PRETRAIN}"
 _NEWER_FLAGS: Final = (
     *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),
     *("overlap_moe_expert_parallel_comm", "optimizer_cpu_offload", "step_batch_size_schedule"),
@@ -57,25 +71,37 @@ _NEWER_FLAGS: Final = (
 """The flags that everstep reads, and whose absence means that Megatron lacks their feature."""
 
 
-class _Pretrain(BaseException):
-    """Raised to end the script, with the configuration that the script passed to `pretrain`."""
+@dataclass
+class Findings:
+    """What a read learns besides the flags."""
+
+    notes: list[str] = field(default_factory=list)
+    supplied: list[str] = field(default_factory=list)
+    """A sentence for each switch or variable that the command lacks, and that the ranks get."""
+    variables: dict[str, str] = field(default_factory=dict)
+    imports: list[snapshot.Import] = field(default_factory=list)
+    error: str = ""
+    """The error that stopped the script, unless Megatron has rejected its flags."""
 
 
-def flags_of(script: Script, notes: list[str]) -> tuple[Namespace, tuple[snapshot.Import, ...]]:
-    """Return a script's validated flags and its imports of libraries, and append to `notes`.
+End = Callable[[Namespace | BaseException], NoReturn]
+"""Ends the process with the validated flags. It gets NoHooks instead if the script can only be
+restarted, and ModelRefused if it cannot run at all."""
 
-    Raises NoHooks if the script can only be restarted, and ModelRefused if it cannot run at all.
-    """
+
+def read(script: Script, gpu: SimpleNamespace, found: Findings, end: End) -> NoReturn:
+    """Run a script until its flags are known, fill in `found`, and call `end` on the spot."""
     os.environ.update({RUNNING: "1", "WANDB_MODE": "disabled"})
-    _simulate_gpu()
-    around(ArgumentParser, "error", lambda call: sys.exit(call.arguments["message"]))
-    reader = _Reader(script, notes, Tripwires(script.arguments))
-    imports.when_imported(imports.MEGATRON_LOOP, reader.install)
-    bridge_config.intercept(partial(_set_world_size, script), notes)
-    with preloading.recorded_imports() as seen:
-        flags = vars(_run(script, notes))
-    renamed = {"hybrid_layer_pattern": flags.get("hybrid_override_pattern")}
-    return Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | flags), tuple(seen)
+    around(ArgumentParser, "error", _reject_arguments)
+    _Reader(script, gpu, found, end).run()
+
+
+class _BadArguments(SystemExit):
+    """The exit of a parser, with its message."""
+
+
+def _reject_arguments(call: Call) -> NoReturn:
+    raise _BadArguments(call.arguments["message"])
 
 
 def parsed_flags() -> Namespace | None:
@@ -83,48 +109,62 @@ def parsed_flags() -> Namespace | None:
     return getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
 
 
-def _run(script: Script, notes: list[str]) -> Namespace:
-    try:
-        snapshot.run_command(script)
-    except _Pretrain as called:
-        return _as_configured(*called.args)
-    except bridge_config.Configured as configured:
-        return configured.flags
-    except Called:
-        problem = "calls everstep.train, which needs --loop everstep."
-        raise ModelRefused(f"{script.path} {problem}") from None
-    except ModelRefused:
-        raise
-    except SystemExit as exit:
-        problem = f"exited before training began: {exit.code or 0}"
-        raise refusal_for(exit, f"{script.path} {problem}") from None
-    except Exception as error:
-        return _despite(error, script, notes)
-    raise NoHooks(f"the script ended without calling pretrain; {CALL_PRETRAIN}")
+def _outcome_after(
+    error: BaseException, script: Script, found: Findings, missed: str, *, is_invalid: bool
+) -> Namespace | BaseException:
+    """Judge the error that stopped a script, which has asked in vain for `missed`.
 
-
-def _despite(error: Exception, script: Script, notes: list[str]) -> Namespace:
-    """Return the flags of a script that stopped only for what this machine lacks, or raise."""
+    The job is refused only if nothing suggests that the read itself caused the error.
+    """
+    if isinstance(error, Called):
+        return ModelRefused(f"{script.path} calls everstep.train, which needs --loop everstep.")
     is_ours = traceback.extract_tb(error.__traceback__)[-1].filename == __file__
-    if is_ours and isinstance(error, AttributeError):
-        # Megatron lacks a flag that a hook reads, which is no fault of the script.
-        raise error
+    # If Megatron lacks a flag that a hook reads, that is no fault of the script.
+    if isinstance(error, ModelRefused | NoHooks) or (is_ours and isinstance(error, AttributeError)):
+        return error
+    if type(error) is SystemExit:
+        if not (error.code or {"-h", "--help"} & {*script.arguments}):
+            return NoHooks(_ENDED)
+        # The script may have turned an exception into its exit code.
+        error = error.__context__ or error
+    problem = f"{script.path} raised:\n{users_traceback(error)}"
+    if isinstance(error, SystemExit):
+        problem = f"{script.path} exited before training began: {error.code or 0}"
+    if is_invalid or isinstance(error, _BadArguments):
+        return refusal_for(error, problem)
     said, frames, args = " ".join(str(error).split()), users_frames(error), parsed_flags()
+    found.error = f"{type(error).__name__}: {said}"
     if args is not None and (isinstance(error, ImportError) or _LACKS_HERE.search(said)):
         if not _precede_pretrain(frames):
-            raise NoHooks(f"the script has its own training loop; {CALL_PRETRAIN}")
-        notes.append(f"The flags are valid, but the script was not checked to its end: {said}")
-        return args
-    is_invalid = any(frame.name == "validate_args" for frame in frames)
-    if frames and not is_invalid and _NEEDS_GPU.search(f"{said} {frames[-1].line}"):
-        raise NoHooks(
-            f"the script cannot be read without a GPU ({gist(said)}, in line {frames[-1].lineno} "
-            f"of {frames[-1].filename}); {CALL_PRETRAIN}, and use CUDA only once the flags are "
-            "parsed"
+            return NoHooks(f"the script has its own training loop; {CALL_PRETRAIN}")
+        found.notes.append(
+            f"The flags are valid, but the script was not checked to its end: {said}"
         )
-    hint = "\nIf torchrun runs it, --set megatron.protection=restarts starts it without this check."
-    problem = f"{script.path} raised:\n{users_traceback(error)}{'' if is_invalid else hint}"
-    raise refusal_for(error, problem) from None
+        return args
+    hint = "If torchrun runs it, --set megatron.protection=restarts starts it without this check."
+    refusal = refusal_for(error, f"{problem}\n{hint}")
+    if frames and _NEEDS_GPU.search(f"{said} {frames[-1].line}"):
+        missed = "a GPU"
+    elif isinstance(error, torch.distributed.DistError):
+        missed = "the other ranks"
+    elif isinstance(refusal, Inconclusive) or isinstance(error, _MISTAKES):
+        return refusal
+    if not (missed and frames):
+        return refusal
+    return NoHooks(
+        f"the script cannot be read without {missed} ({type(error).__name__}: {gist(said)}, in "
+        f"line {frames[-1].lineno} of {frames[-1].filename}); {CALL_PRETRAIN}, and leave that "
+        "code out while TORCHELASTIC_RUN_ID is `read`"
+    )
+
+
+def _with_callers(error: BaseException) -> BaseException:
+    """Add the frames to a traceback through which the error would have passed."""
+    assert error.__traceback__ is not None
+    trace = error.__traceback__
+    while (caller := trace.tb_frame.f_back) is not None and caller.f_code is not read.__code__:
+        trace = TracebackType(trace, caller, caller.f_lasti, caller.f_lineno)
+    return error.with_traceback(trace)
 
 
 def _precede_pretrain(frames: list[traceback.FrameSummary]) -> bool:
@@ -199,14 +239,42 @@ def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
     return sizes
 
 
-@dataclass
 class _Reader:
     """The hooks that stop the script when it calls `pretrain`."""
 
-    script: Script
-    notes: list[str]
-    tripwires: Tripwires
-    is_in_pretrain: bool = False
+    def __init__(self, script: Script, gpu: SimpleNamespace, found: Findings, end: End) -> None:
+        self.script, self.gpu, self.found, self._end = script, gpu, found, end
+        self.notes, self.is_in_pretrain = found.notes, False
+        self.stand_ins, self.tripwires = StandIns(gpu), Tripwires(script.arguments, self.end)
+        self._recording, self._process = ExitStack(), os.getpid()
+
+    def run(self) -> NoReturn:
+        imports.when_imported(imports.MEGATRON_LOOP, partial(self.final, self.install))
+        bridge_config.intercept(self.validate_bridge, self.end)
+        self.found.imports = self._recording.enter_context(preloading.recorded_imports())
+        self.final(partial(snapshot.run_command, self.script))
+        self.end(NoHooks(_ENDED))
+
+    def end(self, outcome: Namespace | BaseException) -> NoReturn:
+        self._recording.close()
+        if isinstance(outcome, Namespace):
+            flags = vars(outcome)
+            renamed = {"hybrid_layer_pattern": flags.get("hybrid_override_pattern")}
+            outcome = Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | flags)
+        self._end(outcome)
+
+    def final(self, call: Callable[[], Any], *, checks_flags: bool = False) -> Any:
+        """Make a call whose errors end the read before the script sees them."""
+        try:
+            return call()
+        except BaseException as raised:
+            if os.getpid() != self._process:
+                # A fork of the script has ended, which says nothing about the script.
+                os._exit(not isinstance(raised, SystemExit) or bool(raised.code))
+            error, missed = _with_callers(raised), self.stand_ins.missed
+            self.end(
+                _outcome_after(error, self.script, self.found, missed, is_invalid=checks_flags)
+            )
 
     def install(self) -> None:
         """Hook into the Megatron that the script has just imported."""
@@ -228,19 +296,41 @@ class _Reader:
                     around(module, wrapper.__name__, wrapper)
 
     def parse(self, call: Call) -> Any:
-        self.notes.extend(arguments.switch_off(args := call()))
+        self.notes.extend(arguments.switch_off(args := self.final(call)))
         return args
 
     def validate(self, call: Call) -> Any:
+        return self.final(partial(self._validate, call), checks_flags=True)
+
+    def _validate(self, call: Call) -> Any:
+        args = call.arguments["args"]
         # A MIMO script validates its flags for the ranks of the language model alone.
-        if call.arguments["args"].world_size == int(os.environ["WORLD_SIZE"]):
-            _set_world_size(self.script, call.arguments["args"])
-        return call()
+        if args.world_size == int(os.environ["WORLD_SIZE"]):
+            _set_world_size(self.script, args)
+        for name, value in installation.missing_variables(args, self.gpu.major).items():
+            os.environ[name] = self.found.variables[name] = value
+            self.found.supplied.append(
+                f"{name}={value}: Set, because Megatron needs it for tensor or context parallelism "
+                f"on the {self.gpu.name}."
+            )
+        result = call()
+        self.found.supplied += installation.switch_off_fusions(args)
+        return result
+
+    def validate_bridge(self, call: Call) -> NoReturn:
+        self.found.supplied += bridge_config.switch_off_fusions(call.arguments["cfg"])
+        # The script has got here, so what it missed does not excuse an invalid configuration.
+        self.stand_ins.missed = ""
+        set_world_size = partial(_set_world_size, self.script)
+        self.end(self.final(partial(bridge_config.validated, call, set_world_size, self.notes)))
 
     def pretrain(self, call: Call) -> Any:
+        return self.final(partial(self._pretrain, call))
+
+    def _pretrain(self, call: Call) -> Any:
         if (args := parsed_flags()) is not None:
             given = Name.parse("pretrain").signature().bind(**call.arguments)
-            raise _Pretrain(args, given.arguments.get("cfg_container"))
+            self.end(_as_configured(args, given.arguments.get("cfg_container")))
         # Up to 0.17, `pretrain` has `initialize_megatron` parse the flags.
         self.is_in_pretrain = True
         return call()
@@ -261,7 +351,7 @@ class _Reader:
 
     def _stop(self) -> NoReturn:
         if self.is_in_pretrain and (args := parsed_flags()) is not None:
-            raise _Pretrain(args, None)
+            self.end(_as_configured(args, None))
         self.tripwires.trip("has its own training loop")
 
     def skip(self, _: Call) -> None:
@@ -274,6 +364,7 @@ READING: Final = hooks.Feature(
         _Reader: {
             "megatron.training.arguments:parse_args": _Reader.parse,
             "megatron.training.arguments:validate_args(args)": _Reader.validate,
+            "megatron.training.arguments:parse_and_validate_args?": _Reader.final,
             "megatron.training.initialize:init_persistent_async_worker?": _Reader.skip,
             "megatron.training.global_vars:_set_tensorboard_writer?": _Reader.skip,
             "megatron.training.global_vars:_set_wandb_writer?": _Reader.skip,
@@ -307,55 +398,6 @@ def _set_world_size(script: Script, args: Namespace) -> None:
         )
 
 
-def _simulate_gpu() -> None:
-    """Simulate the newest GPU, with which Megatron rejects the fewest flags.
-
-    The ranks validate the flags again on the real GPUs.
-    """
-    gpu = SimpleNamespace(major=10, minor=0, name="GPU", total_memory=0)
-    vars(torch.cuda).update(
-        get_device_properties=lambda *_: gpu,
-        get_device_capability=lambda *_: (gpu.major, gpu.minor),
-        set_device=lambda *_: None,
-        synchronize=lambda *_: None,
-    )
-    # A script that merely prefers a GPU gets further without one.
-    _answer_script("is_available", True, r"\b(assert|if not) ")
-    _answer_script("device_count", 1, "% *torch")
-    _answer_script("current_device", 0)
-    # Megatron requires this variable only on the simulated GPU.
-    os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
-
-    def join_fake_group(call: Call) -> Any:
-        """Use the fake backend, for scripts that create process groups before `pretrain`."""
-        from torch.testing._internal.distributed.fake_pg import FakeStore
-
-        call.arguments.clear()
-        size = int(os.environ["WORLD_SIZE"])
-        call.arguments.update(backend="fake", world_size=size, rank=0, store=FakeStore())
-        return call()
-
-    around(torch.distributed, "init_process_group", join_fake_group)
-
-
-def _answer_script(name: str, answer: int, in_lines: str = "") -> None:
-    """Make a function of `torch.cuda` return `answer` to the script's lines that match a pattern.
-
-    Libraries still see no GPU, or they would then load kernels.
-    """
-    plain = getattr(torch.cuda, name)
-
-    @wraps(plain)
-    def answering() -> Any:
-        caller = sys._getframe(1)
-        file, module = caller.f_code.co_filename, str(caller.f_globals.get("__name__"))
-        is_scripts = not (imports.is_library(module) or "-packages/" in file)
-        asks = is_scripts and re.search(in_lines, linecache.getline(file, caller.f_lineno))
-        return answer if asks else plain()
-
-    setattr(torch.cuda, name, answering)
-
-
 def _simulate_engine() -> None:
     """Simulate the newest Transformer Engine, if this machine has none."""
     from megatron.core import utils
@@ -374,7 +416,7 @@ def _as_configured(args: Namespace, container: Any) -> Namespace:
     flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)
     if version >= (0, 21) and container is not None:
         for section in (container.train, container.checkpoint):
-            names = {field.name for field in fields(section)} & flags.keys()
+            names = {each.name for each in fields(section)} & flags.keys()
             flags |= {name: getattr(section, name) for name in names}
     if version >= (0, 20) and flags.get("freeze_all_layers"):
         # Megatron then loads only the weights.

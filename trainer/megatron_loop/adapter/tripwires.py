@@ -8,7 +8,9 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Sequence
+import threading
+import time
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NoReturn
 
 import torch
@@ -18,18 +20,19 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 CALL_PRETRAIN: Final = "train with the pretrain of megatron.training or of Megatron Bridge"
 _LAUNCHER: Final = re.compile(r"(.*/)?(torchrun|deepspeed|accelerate|ft_launcher|mpirun|srun)")
-_CHANGES_FILES: Final = ("os.remove", "os.rename", "shutil.rmtree", "subprocess.Popen", "os.system")
+_MOST_SLEEP_SECONDS: Final = 600
+"""A script that has polled for this long is taken to wait for ranks, which a read does not have."""
 
 
 class NoHooks(BaseException):
-    """Raised to end a read, with the reason why everstep cannot follow the script's steps."""
+    """The outcome of a read, with the reason why everstep cannot follow the script's steps."""
 
 
 class Tripwires:
     """The calls that show that a script with these `arguments` trains in its own way."""
 
-    def __init__(self, arguments: Sequence[str]) -> None:
-        self._arguments, self._reason = {*" ".join(arguments).split()}, ""
+    def __init__(self, arguments: Sequence[str], end: Callable[[NoHooks], NoReturn]) -> None:
+        self._arguments, self._end = {*" ".join(arguments).split()}, end
         for owner, name in (
             (torch.nn.parallel.DistributedDataParallel, "__init__"),
             (torch.optim.Optimizer, "__init__"),
@@ -38,30 +41,38 @@ class Tripwires:
             around(owner, name, lambda _: self.trip("has its own training loop"))
         for module in torch, torch.distributed.checkpoint:
             around(module, "save", self._save)
+        self._process, self._plain_sleep, self._slept = os.getpid(), time.sleep, 0.0
+        vars(time)["sleep"] = self._sleep
         sys.addaudithook(self._audit)
 
     def trip(self, finding: str) -> NoReturn:
-        """End the script. Its `finally` blocks then cannot change files, such as checkpoints."""
-        self._reason = self._reason or f"the script {finding}; {CALL_PRETRAIN}"
-        sys.dont_write_bytecode = True
-        raise NoHooks(self._reason)
+        """End the read."""
+        self._end(NoHooks(f"the script {finding}; {CALL_PRETRAIN}"))
+
+    def _sleep(self, seconds: float) -> None:
+        if threading.get_native_id() == self._process and os.environ.get("WORLD_SIZE") != "1":
+            if self._slept >= _MOST_SLEEP_SECONDS:
+                why = (
+                    f"the script has waited {self._slept:.0f} s, perhaps for other ranks; do not "
+                    "wait while TORCHELASTIC_RUN_ID is `read`"
+                )
+                self._end(NoHooks(why))
+            self._slept += seconds
+        self._plain_sleep(seconds)
 
     def _save(self, call: Call) -> Any:
         # A Megatron script may cache data before it calls `pretrain`.
-        if self._reason or "megatron.training" not in sys.modules:
+        if "megatron.training" not in sys.modules:
             self.trip("saves its own checkpoints")
         return call()
 
     def _audit(self, event: str, details: tuple[Any, ...]) -> None:
-        if self._reason:
-            writes = event == "open" and details[2] & (os.O_WRONLY | os.O_RDWR)
-            if writes or event in _CHANGES_FILES:
-                raise NoHooks(self._reason)
-        if (
-            event == "os.exec"
-            or (event == "os.system" and self._trains(details))
-            or (event == "subprocess.Popen" and self._trains(details[1]))
+        if (event == "os.system" and self._trains(details)) or (
+            event == "subprocess.Popen" and self._trains(details[1])
         ):
+            self.trip("trains in another process")
+        # The read follows an exec of the script's own process.
+        if event == "os.exec" and os.getpid() != self._process and self._trains(details[1]):
             self.trip("trains in another process")
 
     def _trains(self, command: Sequence[Any]) -> bool:

@@ -4,6 +4,7 @@ It preloads only what the script was seen to import (`adapter.preloading`). As a
 already have modules that the script would import differently, or that `everstep update` has changed
 since. Python cannot import them again, so the process then replaces itself with a new interpreter.
 A `--no-python` wrapper starts one too, but only once the rank is known, since it may read RANK.
+So does a script that executes Python.
 
 Importing this module does not load torch.
 """
@@ -13,7 +14,8 @@ from __future__ import annotations
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from importlib import import_module
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -30,8 +32,10 @@ from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
 from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank.rank import Rank
+from everstep.trainer.megatron_loop.worker.launch_script import run_until_exec
 from everstep.trainer.process.errors import recording_errors
 from everstep.trainer.script import code_changes, snapshot
+from everstep.trainer.script.execs import Exec
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +52,8 @@ class Standby:
     may_preload: bool
     start: tuple[Gpu, Assignment | WarmUp] | None = None
     """The rank that the process was given before it restarted its interpreter."""
+    execs: int = 0
+    """How many of the script's own execs are behind the process."""
 
     def run(self, worker: Connection, *, is_forked: bool = True) -> NoReturn:
         """Wait to be assigned a rank, and run it."""
@@ -57,6 +63,9 @@ class Standby:
                 self._start_wrapper(worker)
             if is_forked:
                 self._use_code(worker)
+            # CUDA reads them as it starts, which an import may cause.
+            for name, value in self.code.start.variables.items():
+                os.environ[name] = os.environ.get(name) or value
             # A large plan does not fit into the socket, and the worker must not wait for it.
             coming = ThreadPoolExecutor(1).submit(lambda: self.start or receive(worker))
             if not self._preload():
@@ -68,7 +77,9 @@ class Standby:
             rank = Rank(worker, gpu, self._imports)
             if isinstance(order, WarmUp):
                 rank.warm_up(order)
-            if self.wrapper or rank.set_variables(order):
+            if self.wrapper or self.execs or rank.set_variables(order):
+                if self.execs < self.code.start.execs:
+                    self._follow_exec(worker, gpu, order)
                 rank.run(order)
             rank.wait_to_be_killed()
 
@@ -112,25 +123,42 @@ class Standby:
         files = assignment.snapshots.changed_files
         replace(self, files=files, start=start)._restart_interpreter(worker)
 
-    def _restart_interpreter(self, worker: Connection) -> NoReturn:
+    def _follow_exec(self, worker: Connection, gpu: Gpu, assignment: Assignment) -> NoReturn:
+        config = assignment.config
+
+        def restart(execs: int, made: Exec) -> NoReturn:
+            script = config.script.model_copy(update=asdict(made.script))
+            start = gpu, replace(assignment, config=config.model_copy(update={"script": script}))
+            replace(self, start=start, execs=execs, may_preload=False)._restart_interpreter(
+                worker, made
+            )
+
+        assert config.script.called is not None
+        follow, run_as_rank = (
+            partial(restart, self.execs + 1),
+            partial(restart, self.code.start.execs),
+        )
+        run_until_exec(config.script.called, follow, run_as_rank)
+
+    def _restart_interpreter(self, worker: Connection, made: Exec | None = None) -> NoReturn:
         # The process keeps its id, its parent and its descriptors, so the worker notices nothing.
         kept = Connection(memfd_create("standby"))
         kept.send(self)
         os.lseek(kept.fileno(), 0, os.SEEK_SET)
         for inherited in kept, worker:
             os.set_inheritable(inherited.fileno(), True)
+        sys.stdout.flush()
+        program = f"from {__name__} import resume; resume({kept.fileno()}, {worker.fileno()})"
+        if made is not None:
+            made.start_python(program)
         # A wrapper may set PYTHONPATH.
         path = (
             f"+= {[str(Path(everstep.__file__).parents[1])]!r}"
             if self.wrapper
             else f"= {sys.path!r}"
         )
-        program = (
-            f"import sys; sys.path {path}; from {__name__} import resume; "
-            f"resume({kept.fileno()}, {worker.fileno()})"
-        )
+        program = f"import sys; sys.path {path}; {program}"
         command = [*self.wrapper, sys.executable, "-P", "-c", program]
-        sys.stdout.flush()
         os.execvp(command[0], command)
 
 

@@ -79,6 +79,7 @@ def machine(tmp_path, monkeypatch):
     for module in script_command, written_job:
         monkeypatch.setattr(module, "read_flags", machine.read_flags)
         monkeypatch.setattr(module, "read_script", machine.read_script)
+        monkeypatch.setattr(module, "try_own_loop", machine.read_script)
     yield machine
     snapshot.release()
 
@@ -157,7 +158,7 @@ def test_and_so_do_those_that_give_the_first_weights(machine, flag):
 
 
 def test_a_missing_package_chooses_eversteps_loop_only_if_that_accepts_the_job(machine):
-    machine.missing = "Megatron needs Apex"
+    machine.missing = "Megatron needs Transformer Engine"
     assert (machine.loop(), machine.loop(is_dry_run=True)) == ("everstep", "megatron")
     machine.refusals["everstep"] = "no dropout"
     assert machine.loop() == "megatron"

@@ -9,10 +9,12 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.megatron_loop.adapter import installation
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps import arguments
@@ -41,45 +43,53 @@ _RESTARTS: Final = {
 """The sections for Bridge's own fault tolerance, each with the field that enables it."""
 
 
-class Configured(BaseException):
-    """Raised to end a script that is being inspected, with the script's `flags`."""
-
-    def __init__(self, flags: Namespace) -> None:
-        self.flags = flags
-
-
-def intercept(set_world_size: Callable[[Namespace], None], notes: list[str]) -> None:
-    """Make Bridge's `pretrain` validate its configuration and then raise `Configured`.
+def intercept(validate: Callable[[Call], NoReturn], end: Callable[[NoHooks], NoReturn]) -> None:
+    """Pass the validation in Bridge's `pretrain` to `validate`, or `end` a read that has none.
 
     Importing Bridge is slow, so the wrappers are installed only when the script imports it.
     """
 
-    def read(call: Call) -> NoReturn:
-        config = call.arguments["cfg"]
-        notes.extend(switch_off(config))
-        before = flags_of(config)
-        set_world_size(before)
-        call()
-        flags = flags_of(config)
-        flags.world_size = before.world_size
-        if config.train.num_epochs is not None:
-            notes.append("train.num_epochs: The number of steps is not known in advance.")
-            flags.train_iters = MOST_STEPS
-        raise Configured(flags)
-
     def refuse(_: Call) -> NoReturn:
-        raise NoHooks(
+        why = (
             "the script calls Bridge's pretrain_megatron_mimo, which has its own loop; train the "
             "MIMO model with Megatron-LM's pretrain"
         )
+        end(NoHooks(why))
 
-    _wrap_once_imported(Name.parse(VALIDATE), read)
-    _wrap_once_imported(Name.parse(_VALIDATE_MIMO), refuse)
+    def patch(name: Name, wrapper: Callable[[Call], NoReturn]) -> None:
+        if missing := name.missing():
+            end(NoHooks(f"this Megatron Bridge lacks {missing}; use version 0.7 or 0.8"))
+        around(*name.place(), wrapper)
+
+    for name, wrapper in (Name.parse(VALIDATE), validate), (Name.parse(_VALIDATE_MIMO), refuse):
+        when_imported(name.module, partial(patch, name, wrapper))
+
+
+def validated(
+    call: Call, set_world_size: Callable[[Namespace], None], notes: list[str]
+) -> Namespace:
+    """Let Bridge validate its configuration, and return that as flags."""
+    config = call.arguments["cfg"]
+    notes.extend(switch_off(config))
+    before = flags_of(config)
+    set_world_size(before)
+    call()
+    flags = flags_of(config)
+    flags.world_size = before.world_size
+    if config.train.num_epochs is not None:
+        notes.append("train.num_epochs: The number of steps is not known in advance.")
+        flags.train_iters = MOST_STEPS
+    return flags
+
+
+def switch_off_fusions(config: Any) -> list[str]:
+    """Switch off the model's fusions that lack kernels, and return a note for each."""
+    return installation.switch_off_fusions(getattr(config.model, "transformer", config.model))
 
 
 def switch_off(config: Any) -> list[str]:
-    """Change the settings that interfere with everstep's recovery, and return a note for each."""
-    notes = []
+    """Change the settings that cannot work here or hinder recovery, and return a note for each."""
+    notes = switch_off_fusions(config)
     for name, switch in _RESTARTS.items():
         if getattr(getattr(config, name), switch, False):
             setattr(config, name, None)
@@ -169,12 +179,3 @@ def _obstacles_to_guests(config: Any) -> Iterator[str]:
         yield "model.restore_modelopt_state loads quantizers whose state a guest would lack"
     if getattr(getattr(config, "tensor_inspect", None), "enabled", False):
         yield "config.tensor_inspect would miss the tensors of a guest"
-
-
-def _wrap_once_imported(name: Name, wrapper: Callable[[Call], Any]) -> None:
-    def patch() -> None:
-        if missing := name.missing():
-            raise NoHooks(f"this Megatron Bridge lacks {missing}; use version 0.7 or 0.8")
-        around(*name.place(), wrapper)
-
-    when_imported(name.module, patch)

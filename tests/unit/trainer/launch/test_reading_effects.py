@@ -1,0 +1,170 @@
+"""Reading a script leaves nothing behind, and turns away no script that torchrun would run."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from select import select
+from shutil import copytree
+
+import psutil
+import pytest
+
+from everstep.elastic.linux.system_calls import pidfd_open
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.megatron.flags import read_flags
+from everstep.trainer.launch.script_command import Launch
+from everstep.trainer.script import snapshot
+from everstep.trainer.script.execs import parse_exec
+
+IMPORTS = "import atexit, os, shutil, subprocess, sys, tempfile\nfrom pathlib import Path\n"
+TRAINS = "torch.autograd.backward([])"
+SHOWS_FILES = """
+found = [(str(it), it.is_file() and it.read_text()) for it in sorted(Path().rglob("*"))]
+sys.exit(str(found))
+"""
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path, monkeypatch):
+    (tmp_path / "work/old/deep").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "work")
+    Path("old/deep/data").write_text("tokens")
+    Path("link").symlink_to("old/deep/data")
+    yield
+    snapshot.release()
+
+
+def files():
+    return {str(it): it.is_file() and it.read_text() for it in Path().rglob("*")}
+
+
+def script(source):
+    (path := Path.cwd().parent / "train.py").write_text(f"{IMPORTS}import torch\n{source}")
+    return Script(str(path), (), 2)
+
+
+def finding(source):
+    return read_flags(script(source)).settings["megatron"]["why_no_hooks"]
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        "os.makedirs('out/logs'); open('out/logs/a', 'w').write('a'); open('lock', 'x')",
+        "shutil.rmtree('old'); os.mkdir('old'); Path('old/new').touch()",
+        "open('link', 'a').write(' and more')",
+        "Path('old/a').touch(); os.rename('old', 'bak'); open('bak/deep/data', 'w').write('b')",
+        "os.replace(tempfile.mkstemp(dir='old')[1], 'old/deep/data')",
+        "shutil.copytree('old', 'copy'); os.unlink('link'); os.symlink('copy/deep/data', 'link')",
+        "os.mkdir('out'); os.chdir('out'); Path('a').write_text(Path.cwd().name); os.chdir('..')",
+        "os.remove('old/deep/data'); os.removedirs('old/deep')",
+        "os.link('old/deep/data', 'hard'); open('hard', 'w').write('c')",
+        "shutil.move('old', it := tempfile.mkdtemp()); shutil.rmtree(it)",
+    ],
+)
+def test_a_script_sees_its_changes_to_files_and_nobody_else_does(habit):
+    before, copy = files(), copytree(".", "../copy", symlinks=True)
+    command = [sys.executable, "-c", IMPORTS + habit + SHOWS_FILES]
+    plain = subprocess.run(command, cwd=copy, capture_output=True, text=True).stderr.strip()
+    # In hex, the message names no new file, which would have the script read again.
+    with pytest.raises(ValueError, match=f"began: {plain.encode().hex()}\n"):
+        finding(habit + SHOWS_FILES.replace("str(found)", "str(found).encode().hex()"))
+    assert files() == before
+
+
+def test_no_handler_runs_and_no_child_or_temporary_file_is_left():
+    source = f"""
+child = subprocess.Popen(["tail", "-f", "/dev/null"], start_new_session=True)
+os.system(f"echo {{child.pid}} {{tempfile.mkdtemp()}} > made")
+atexit.register(os.system, "touch ran")
+try:
+    {TRAINS}
+except BaseException:
+    os.system("touch ran")
+    sys.exit(1)
+"""
+    assert "own training loop" in finding(source)
+    child, folder = Path("made").read_text().split()
+    assert not (Path("ran").exists() or psutil.pid_exists(int(child)) or Path(folder).exists())
+
+
+def test_a_folder_that_another_program_needs_is_created_with_a_warning():
+    source = "shutil.rmtree('old'); os.mkdir('out'); assert not os.system('touch out/a')"
+    (note,) = read_flags(script(source)).notes
+    assert f"has created {Path('out').absolute()}," in note and Path("old/deep/data").exists()
+
+
+def test_a_script_that_both_loops_refuse_changes_no_file():
+    before, broken = files(), script("import everstep\nshutil.rmtree('old')\nmistake")
+    with pytest.raises(ValueError, match="NameError"):
+        Launch(broken.path, [], 2, is_dry_run=True).job()
+    assert files() == before
+
+
+def test_gloo_groups_do_not_stop_the_read():
+    source = """
+import torch.distributed as dist
+dist.init_process_group("nccl", "env://")
+dist.broadcast_object_list(["name"], group=(group := dist.new_group(backend="gloo")))
+dist.monitored_barrier(group)
+"""
+    assert "own training loop" in finding(source + TRAINS)
+
+
+@pytest.mark.parametrize(
+    ("source", "why"),
+    [
+        ("os._exit(3)", "ended with exit code 3"),
+        ("sys.exit(0)", "ended without calling pretrain"),
+        ("gpus = torch.cuda.device_count()\n1 / gpus", "without a GPU"),
+        ("torch.distributed.init_process_group()\nassert False", "without its process group"),
+        ("try: torch.zeros(1).cuda()\nexcept BaseException: sys.exit(1)", "without a GPU"),
+        ("os.execvp('touch', ['touch', 'ran'])", "another process"),
+    ],
+)
+def test_a_script_that_the_read_cannot_judge_gets_restarts_and_the_reason(source, why):
+    assert why in finding(source) and not Path("ran").exists()
+
+
+def test_an_exec_of_python_is_followed_with_its_variables_and_private_files():
+    source = """
+if "READY" not in os.environ:
+    os.mkdir("out")
+    os.execve(sys.executable, [*sys.orig_argv, "again"], os.environ | {"READY": "1"})
+assert sys.argv[1:] == ["again"] and Path("out").is_dir()
+"""
+    assert "own training loop" in finding(source + TRAINS) and not Path("out").exists()
+
+
+def test_an_exec_keeps_pythons_options_and_must_name_a_file_or_module():
+    made = parse_exec(script(""), ["-u", "-W", "ignore", "-m", "team.train", "-u"], {})
+    assert made.options == ("-u", "-W", "ignore")
+    assert (made.script.module, made.script.arguments) == ("team.train", ("-u",))
+    assert parse_exec(script(""), ["-c", "pass"], {}) is None
+
+
+def test_a_second_read_can_be_shown_the_folders_of_the_first():
+    read_flags(script("assert os.listdir('runs') == ['0']"), str(Path("runs/0").absolute()))
+    assert not Path("runs").exists()
+
+
+def test_ctrl_c_ends_the_read_without_running_a_handler():
+    os.mkfifo("started")
+    source = """
+import signal
+try:
+    Path("started").write_text(str(os.getppid()))
+    signal.pause()
+finally:
+    os.system("touch ran")
+"""
+    program = f"from {read_flags.__module__} import *; read_flags({script(source)!r})"
+    with subprocess.Popen([sys.executable, "-c", program], start_new_session=True) as launcher:
+        keeper = psutil.Process(int(Path("started").read_text()))
+        (reader,), ended = keeper.children(), pidfd_open(keeper.pid)
+        os.killpg(launcher.pid, signal.SIGINT)
+    select([ended], [], [])
+    os.close(ended)
+    assert not (reader.is_running() or Path("ran").exists())

@@ -1,0 +1,115 @@
+"""Stands in for the GPU and the other ranks while a script is being read."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import re
+import sys
+from contextlib import suppress
+from functools import wraps
+from multiprocessing.connection import Connection
+from types import SimpleNamespace
+from typing import Any, Final
+
+import torch
+
+from everstep.trainer.megatron_loop.adapter import imports, preloading
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.base.children import Child
+
+_DRIVER_SECONDS: Final = 60.0
+_ASSUMED_GPU: Final = SimpleNamespace(
+    name="NVIDIA B200",
+    major=10,
+    minor=0,
+    total_memory=180 * 10**9,
+    multi_processor_count=148,
+    count=0,
+)
+"""The GPU with which Megatron rejects the fewest flags. The ranks validate them again."""
+
+
+def find_gpu(visible: str | None) -> SimpleNamespace:
+    """Return the properties and the `count` of the GPUs with this CUDA_VISIBLE_DEVICES."""
+
+    def ask(parent: Connection) -> None:
+        preloading.set_variables({"CUDA_VISIBLE_DEVICES": visible})
+        with suppress(Exception):
+            gpu = torch.cuda.get_device_properties(0)
+            found = {name: getattr(gpu, name) for name in dir(gpu) if not name.startswith("_")}
+            plain = {name: it if isinstance(it, int) else str(it) for name, it in found.items()}
+            parent.send(plain | {"count": torch.cuda.device_count()})
+
+    # The script's own process must not start the driver, and a broken GPU may hang it.
+    child = Child(ask, ())
+    try:
+        if child.connection.poll(_DRIVER_SECONDS):
+            return SimpleNamespace(**child.connection.recv())
+    except EOFError:
+        pass
+    finally:
+        child.kill()
+    return _ASSUMED_GPU
+
+
+class StandIns:
+    """Patches torch for good. `missed` names what the script has asked for in vain, or is ""."""
+
+    def __init__(self, gpu: SimpleNamespace) -> None:
+        self.missed = ""
+        vars(torch.cuda).update(
+            get_device_properties=lambda device=None: gpu,
+            get_device_capability=lambda device=None: (gpu.major, gpu.minor),
+            mem_get_info=lambda device=None: (gpu.total_memory, gpu.total_memory),
+            set_device=lambda device: None,
+            synchronize=lambda device=None: None,
+        )
+        # A script that merely prefers a GPU gets further without one.
+        self._answer_script("is_available", True, r"\b(assert|if not) ")
+        self._answer_script("device_count", gpu.count or 1, r"[%/] *torch|\bassert |\(\) *(<|!=)")
+        self._answer_script("current_device", 0)
+        if not gpu.count:
+            # Megatron requires this variable on the assumed GPU, but not on older ones.
+            os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
+        for module in torch.distributed, torch.distributed.distributed_c10d:
+            around(module, "init_process_group", self._join_fake_group)
+            around(module, "new_group", _new_fake_group)
+            around(module, "monitored_barrier", lambda _: None)
+
+    def _join_fake_group(self, call: Call) -> Any:
+        from torch.testing._internal.distributed.fake_pg import FakeStore
+
+        self.missed = "its process group"
+        # Positional arguments must keep their places.
+        call.arguments = dict.fromkeys(call.arguments.keys() - {"group_name"})
+        size = int(os.environ["WORLD_SIZE"])
+        call.arguments.update(backend="fake", world_size=size, rank=0, store=FakeStore())
+        return call()
+
+    def _answer_script(self, name: str, answer: int, in_lines: str = "") -> None:
+        """Make a function of `torch.cuda` return `answer` to the script's lines with a pattern.
+
+        Libraries still see no GPU, or they would then load kernels.
+        """
+        plain = getattr(torch.cuda, name)
+
+        @wraps(plain)
+        def answering() -> Any:
+            caller = sys._getframe(1)
+            file, module = caller.f_code.co_filename, str(caller.f_globals.get("__name__"))
+            if imports.is_library(module) or "-packages/" in file:
+                return plain()
+            if re.search(in_lines, linecache.getline(file, caller.f_lineno)):
+                return answer
+            self.missed = "a GPU"
+            return plain()
+
+        setattr(torch.cuda, name, answering)
+
+
+def _new_fake_group(call: Call) -> Any:
+    """Use the default group's backend. A real one, such as Gloo, crashes on the fake store."""
+    for name in call.arguments.keys() & {"backend", "pg_options", "device_id"}:
+        call.arguments[name] = None
+    return call()
