@@ -11,6 +11,8 @@ import re
 import sys
 from typing import Final
 
+from msgspec.structs import replace
+
 from everstep.elastic.config.differences import differing
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
@@ -149,7 +151,7 @@ def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunCon
     config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})
     if not keeps_code:
         new_code = user_files.completed(new_code, flags.files, flags.search_path, flags.imports)
-    return config, new_code
+    return config, replace(new_code, start=flags.start)
 
 
 def _check_state_fits(running: RunConfig, meant: RunConfig) -> None:

@@ -24,6 +24,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
 from everstep.trainer.megatron_loop.adapter.inputs import feature as inputs
+from everstep.trainer.megatron_loop.adapter.installation import MISSING_KERNELS
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO, MIMO_FEWER_REPLICAS
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import MEGATRON_LM_GUESTS, REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
@@ -53,6 +54,7 @@ def in_order() -> tuple[Feature, ...]:
         same_inputs = inputs.SAME_INPUTS
     return (
         *steps.WORKAROUNDS,
+        MISSING_KERNELS,
         steps.DATA_INDEXES,
         KEPT_DATA,
         BATCHES,
