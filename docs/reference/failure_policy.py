@@ -27,7 +27,7 @@ commit no step. The first row that applies decides:
 """
 REST = f"""
 Before the first ban or pause for a repeated error, the agents write the snapshot to `--save`, so a
-job that is killed while it waits resumes from there. If that write fails, the job goes on, and
+job that is killed while it waits resumes from there. If that write fails, the job continues, and
 tries it again before the next attempt. If it hangs, the job waits for it as long as for a save.
 While it retries, it looks for a suspect again after every {FRESH_LOOK} attempts, because an
 outage may leave one node behind with a stale mount.
@@ -58,7 +58,7 @@ comes back without the suspect. |
 the last one |
 | [Quarantined](multi-node.md#quarantine) GPUs and [stragglers](hardware.md) | As those pages say |
 | Reduced TP, after a guest failed in its first step or ran out of memory | A day |
-| Snapshots that do not fit into host memory | Until a later recovery has room |
+| Snapshots that do not fit into host memory | Until a later recovery has enough memory |
 | A kind of recovery that [failed its check](forks.md#how-a-recovery-is-checked), or guests that \
 the script rules out | Until the next start, because time does not change the script |
 

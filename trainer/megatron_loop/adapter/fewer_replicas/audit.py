@@ -111,7 +111,9 @@ class Audit:
                     dependence.in_python = name
             return call()
 
-        watched = {name: wrap(getattr(dist, name), partial(note, name)) for name in _COLLECTIVES}
+        watched: dict[str, Any] = {
+            name: wrap(getattr(dist, name), partial(note, name)) for name in _COLLECTIVES
+        }
         with patch.multiple(dist, **watched), ExitStack() as following:
             if dependence.marks:  # The script may have kept a result of an earlier microbatch.
                 following.enter_context(dependence)
