@@ -112,7 +112,7 @@ def _train(
     name: str,
     ranks: int,
     faults: Sequence[dict[str, Any]],
-    setting: str,
+    *settings: str,
     spares: int = 0,
 ) -> _Job:
     """Train two replicas, while `faults` hit rank 0 one after the other."""
@@ -123,7 +123,7 @@ def _train(
         for number, fault in enumerate(faults, 1)
     ]
     (file := folder.with_suffix(".yaml")).write_text(json.dumps(schedule))
-    plain = launchers.everstep(settings=[setting, *SHORT_WAITS], spares=spares)
+    plain = launchers.everstep(settings=[*settings, *SHORT_WAITS], spares=spares)
     launcher = replace(plain, arguments=lambda it: (*plain.arguments(it), f"--faults={file}"))
     flags = [
         launchers.TINY if session.machine.is_emulated else LARGE,

@@ -35,6 +35,10 @@ class Stopped(SystemExit):
     """Raised when the ranks have saved and exit because everstep has told them to."""
 
 
+class ExitedAtOnce(Stopped):
+    """Raised in place of the script's `os._exit(0)`, since the ranks must report their end."""
+
+
 class CannotStay(Exception):
     """Raised when a process cannot run another plan. The message fits after "because"."""
 

@@ -13,6 +13,8 @@ handled: Final = threading.Event()
 """Set once the handler has been called. An exit after that does not mean that the job is done."""
 forwarded: Final = threading.Event()
 """Set once the rank only lives on for the sake of the handler."""
+exits_in_order: Final = threading.Event()
+"""Set if the job has --exit-signal-handler, with which a stop leaves through the script's code."""
 
 
 def ignore(number: int, frame: FrameType | None) -> None:

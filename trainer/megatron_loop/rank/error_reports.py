@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import (
+    OWN_EXITS,
     Dismissed,
     GuestUnfit,
     Paused,
@@ -31,6 +32,7 @@ from everstep.trainer.megatron_loop.base.errors import (
     describe,
     is_lost_peer,
 )
+from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost
 from everstep.trainer.megatron_loop.snapshots.snapshots import WeightsNotFinite
 from everstep.trainer.script.tracebacks import is_device_error, users_frames
@@ -43,11 +45,10 @@ def ends_worker(error: BaseException) -> bool:
     return is_device_error(error) or isinstance(error, InjectedFault)
 
 
-def is_of_recovery(error: BaseException) -> bool:
-    """Return whether everstep has raised `error` to load another state, or to try again."""
-    return isinstance(
-        error, StorageUnreadable | CheckpointUnusable | SnapshotLost | WeightsNotFinite
-    )
+def is_scripts(error: BaseException, assignment: Assignment) -> bool:
+    """Return whether a rank under torchrun could have had `error` too."""
+    ours = StorageUnreadable, CheckpointUnusable, SnapshotLost, WeightsNotFinite, MustNotTrain
+    return not (assignment.guest or isinstance(error, (*ours, *OWN_EXITS)))
 
 
 def report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage | None:

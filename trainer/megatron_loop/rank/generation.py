@@ -28,6 +28,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.exits import python_exit
 from everstep.trainer.megatron_loop.adapter.exits.feature import BRIDGE_EXITS, EXITS, AfterTraining
 from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
+from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
 from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
@@ -142,6 +143,8 @@ class _InFullReplica(Generation):
             PlannedWorld(assignment.rank, assignment.world_size),
             SameInputs(Baseline(assignment, self._world.store)),
         )
+        if assignment.plan.checkpoint is None and assignment.snapshots.restore is None:
+            hooks.attach(InitialWeights(assignment))
         # A job file or an update may have set it without the launcher's notes.
         if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
             print(warning)
@@ -165,13 +168,14 @@ class _InFullReplica(Generation):
             hooks.attach(FinishedData())
 
     def _check_same_features(self) -> None:
-        """Raise if this rank would skip votes that rank 0 casts, or the other way round."""
+        """Raise if this rank would skip votes that the others cast, or the other way round."""
         store, own = self._world.store, features.joint_features()
-        if self._assignment.rank == 0:
+        # Rank 0 may import Megatron only after a collective, in which it waits for this rank.
+        if store.count("ranks with features") == 1:
             store.set("features", own.encode())
         elif own != (first := store.get("features").decode()):
             raise RuntimeError(
-                f"This node's Megatron supports other features ({own}) than rank 0's ({first}). "
+                f"This node's Megatron supports other features ({own}) than another's ({first}). "
                 "Install the same Megatron on all nodes."
             )
 
@@ -213,6 +217,7 @@ class _InFullReplica(Generation):
         self._watch.set_after_training(True)
         python_exit.join_threads()
         _exit_as_python_does()
+        python_exit.finalize_objects()
 
     def receive(self, message: Received) -> None:
         self._steps.receive(message)

@@ -27,7 +27,13 @@ from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
 
 from setproctitle import setproctitle
 
-from everstep.elastic.protocol.messages import ConnectionLost, HandlesSigterm, Left, Quiesce
+from everstep.elastic.protocol.messages import (
+    ConnectionLost,
+    HandlesSigterm,
+    Left,
+    Quiesce,
+    ScriptRaised,
+)
 from everstep.elastic.run_files.output import survive_stalled_output
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Assigned, Received
@@ -155,6 +161,11 @@ class Rank:
         from everstep.trainer.megatron_loop.communicators import keeper
         from everstep.trainer.megatron_loop.rank import error_reports
 
+        is_halt = (
+            request := assignment.save_request
+        ) is not None and request.outcome != "interrupted"
+        if type(error) is errors.Stopped and sigterm.exits_in_order.is_set() and not is_halt:
+            raise SystemExit(0) from None
         leaving = error
         if not isinstance(error, errors.OWN_EXITS):
             if self._watch is not None and self._watch.interruption.has_come:
@@ -163,7 +174,7 @@ class Rank:
                 return
             elif errors.is_lost_peer(error):
                 leaving = errors.PeerLost()
-            elif not (assignment.guest or error_reports.is_of_recovery(error)):
+            elif error_reports.is_scripts(error, assignment):
                 return
         if leaving is not error:
             leaving.__cause__ = error
@@ -204,7 +215,10 @@ class Rank:
             raise error
         step = self._watch.step if self._watch else assignment.plan.resume_step
         if report := error_reports.report_of(error, assignment, step):
-            self._link.send(report)
+            if isinstance(report, ScriptRaised) and error_reports.is_scripts(error, assignment):
+                python_exit.after_error(error, partial(self._link.send, report))
+            else:
+                self._link.send(report)
             return Activity.AWAITING_PLAN
         # If the full replicas hang now, the health monitor must see that all ranks wait.
         return Activity.AWAITING_STEP

@@ -6,33 +6,43 @@ everstep's own threads are spared, because the ranks still vote afterwards.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
+import inspect
 import io
+import os
 import sys
 import threading
 import traceback
 import weakref
 from collections.abc import Callable
 from concurrent.futures import thread as thread_pools
-from contextlib import suppress
-from typing import Any, Final
+from contextlib import redirect_stderr, suppress
+from functools import partial
+from typing import Any, Final, NoReturn
 
+from everstep.elastic.worker.restarts import HANDLER_SECONDS
 from everstep.trainer.megatron_loop.adapter.in_place import runs
 from everstep.trainer.megatron_loop.adapter.in_place.cleanup import is_users
 from everstep.trainer.megatron_loop.adapter.in_place.owners import package_of
+from everstep.trainer.megatron_loop.base import sigterm, unwinding
 
 _LOGGERS: Final = frozenset({"wandb", "tensorboard", "tensorboardX", "mlflow", "comet_ml"})
 """The packages whose exit handlers only deliver what has been logged."""
+_ARCHIVES: Final = frozenset({"gzip", "bz2", "lzma", "zipfile", "shelve"})
+"""Python's modules whose files are complete only once they are closed."""
 
 _own_threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
-_users_handlers: list[Callable[..., object]] = []
+_users_handlers: list[tuple[Callable[..., object], Callable[[], object]]] = []
+"""Each function as it was registered, and with its arguments."""
 _users_finalizers: set[Any] = set()
 
 
 def follow() -> None:
     """Note from now on whose each thread, exit handler and finalizer is."""
     plain_thread, plain_register = threading.Thread.__init__, atexit.register
-    plain_finalizer = weakref.finalize.__init__
+    plain_finalizer, plain_unregister = weakref.finalize.__init__, atexit.unregister
+    plain_exit, rank = os._exit, (os.getpid(), threading.get_ident())
 
     def create_thread(thread: threading.Thread, /, *given: Any, **named: Any) -> None:
         plain_thread(thread, *given, **named)
@@ -42,8 +52,20 @@ def follow() -> None:
 
     def register(function: Any, /, *given: Any, **named: Any) -> Any:
         if _is_called_by_user():
-            _users_handlers.append(function)
+            _users_handlers.append((function, partial(function, *given, **named)))
         return plain_register(function, *given, **named)
+
+    def unregister(function: Any, /) -> None:
+        _users_handlers[:] = [it for it in _users_handlers if it[0] != function]
+        plain_unregister(function)
+
+    def exit_at_once(status: int) -> NoReturn:
+        is_in_script = (os.getpid(), threading.get_ident()) == rank and _is_called_by_user()
+        if status == 0 and is_in_script and not sigterm.handled.is_set():
+            from everstep.trainer.megatron_loop.base.errors import ExitedAtOnce
+
+            unwinding.leave(ExitedAtOnce())
+        plain_exit(status)
 
     def create_finalizer(finalizer: Any, /, *given: Any, **named: Any) -> None:
         plain_finalizer(finalizer, *given, **named)
@@ -55,7 +77,7 @@ def follow() -> None:
 
     threading.Thread.__init__ = create_thread  # type: ignore[method-assign, assignment]
     weakref.finalize.__init__ = create_finalizer  # type: ignore[method-assign]
-    atexit.register = register
+    atexit.register, atexit.unregister, os._exit = register, unregister, exit_at_once
 
 
 def drop_users_finalizers() -> None:
@@ -67,7 +89,36 @@ def drop_users_finalizers() -> None:
 def drop_users_handlers() -> None:
     """Cancel the user's exit handlers, as a kill would."""
     while _users_handlers:
-        atexit.unregister(_users_handlers.pop())
+        atexit.unregister(_users_handlers.pop()[0])
+
+
+def after_error(error: BaseException, report: Callable[[], None]) -> None:
+    """Run the user's handlers for an error of the script, and `report` it, which ends the rank."""
+    handlers = [*(call for _, call in reversed(_users_handlers)), *_users_finalizers]
+    if not isinstance(error, SystemExit):
+        handlers.insert(0, partial(_call_exception_hook, error))
+    is_done = threading.Event()
+
+    def report_in_time() -> None:
+        # A handler may wait for the other ranks, which are waiting for this one.
+        is_done.wait(HANDLER_SECONDS)
+        report()
+
+    (reporter := threading.Thread(target=report_in_time, name="error-report")).start()
+    drop_users_handlers()
+    for handler in handlers:
+        try:
+            handler()
+        except BaseException:
+            traceback.print_exc()
+    is_done.set()
+    reporter.join()
+
+
+def _call_exception_hook(error: BaseException) -> None:
+    # The controller prints the traceback, once for all ranks.
+    with redirect_stderr(io.StringIO()):
+        sys.excepthook(type(error), error, error.__traceback__)
 
 
 def join_threads() -> None:
@@ -81,6 +132,29 @@ def join_threads() -> None:
 def run_handlers() -> None:
     """Run the exit handlers, and write what is left in the buffers of open files."""
     atexit._run_exitfuncs()
+    _users_handlers.clear()
+    _flush_files()
+
+
+def finalize_objects() -> None:
+    """Close archives and run the user's `__del__`, as Python does when it frees its modules."""
+    objects = gc.get_objects()
+    kinds = {*filter(_must_be_finalized, {*map(type, objects)})}
+    for each in objects:
+        if type(each) in kinds:
+            # Unlike a call of `__del__`, this keeps it from running a second time.
+            ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(each))
+    _flush_files()
+
+
+def _must_be_finalized(kind: type) -> bool:
+    if package_of(vars(kind).get("__module__")) in _ARCHIVES:
+        return True
+    finalizer = inspect.getattr_static(kind, "__del__", None)
+    return inspect.isfunction(finalizer) and _is_users(package_of(finalizer.__module__))
+
+
+def _flush_files() -> None:
     for each in gc.get_objects():
         if type(each) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             with suppress(OSError, ValueError):
@@ -104,7 +178,11 @@ def _end_pools() -> None:
 
 
 def _is_called_by_user() -> bool:
-    return is_users(package := _caller()) and package not in _LOGGERS
+    return _is_users(_caller())
+
+
+def _is_users(package: str) -> bool:
+    return is_users(package) and package not in _LOGGERS
 
 
 def _caller() -> str:

@@ -6,6 +6,7 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
 from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
 from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
@@ -27,14 +28,18 @@ SAME_INPUTS: Final = Feature(
             VALIDATE: SameInputs.validate,
             "setup_model_and_optimizer": SameInputs.set_up,
             **_OF_BOTH_LOOPS,
-        }
+        },
+        InitialWeights: {VALIDATE: InitialWeights.validate},
     },
 )
 
 BRIDGE_SAME_INPUTS: Final = Feature(
     _NAME,
     _WITHOUT,
-    hooks={SameInputs: {bridge_config.VALIDATE: SameInputs.validate_bridge, **_OF_BOTH_LOOPS}},
+    hooks={
+        SameInputs: {bridge_config.VALIDATE: SameInputs.validate_bridge, **_OF_BOTH_LOOPS},
+        InitialWeights: {bridge_config.VALIDATE: InitialWeights.validate_bridge},
+    },
 )
 
 PLANNED_WORLD: Final = Feature(

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base import sigterm
 
 _SWITCHED_OFF: Final[dict[str, dict[str, Any]]] = {
     "everstep detects failures and restarts the ranks": {
@@ -56,6 +57,8 @@ def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str
 
     Returns messages for the user that name the changed flags and give the reasons.
     """
+    if getattr(args, "exit_signal_handler", False):
+        sigterm.exits_in_order.set()
     groups = dict(_SWITCHED_OFF)
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
         groups["everstep keeps a snapshot of every step in host memory"] = _LOCAL_CHECKPOINTS

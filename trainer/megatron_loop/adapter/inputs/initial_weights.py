@@ -1,0 +1,51 @@
+"""Keeps a script from taking a new run for a resume, and so from training without its base model.
+
+Some scripts resume whenever --save exists. It did not when the script was read, but the launcher
+has since put its own files there.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+
+
+@dataclass(frozen=True)
+class InitialWeights:
+    """The hooks that restore the loading flags of the read, in a plan that loads as these say."""
+
+    assignment: Assignment
+
+    def validate(self, call: Call) -> Any:
+        self._restore(call.arguments["args"])
+        return call()
+
+    def validate_bridge(self, call: Call) -> Any:
+        self._restore(call.arguments["cfg"].checkpoint)
+        return call()
+
+    def _restore(self, flags: Any) -> None:
+        config = self.assignment.config
+        read, save = config.megatron.load, config.checkpoint.location
+        has_own_folder = read.folder and not is_same_folder(read.folder, save)
+        base = read.folder if has_own_folder else read.pretrained
+        if not base or not is_same_folder(flags.load, save) or flags.pretrained_checkpoint:
+            return
+        flags.load, flags.pretrained_checkpoint = read.folder, read.pretrained
+        flags.finetune, flags.ckpt_step = read.finetune, read.step
+        for option in read.resets:
+            name = option.removeprefix("--").replace("-", "_")
+            if hasattr(flags, name):
+                setattr(flags, name, True)
+            else:  # Bridge has `load_optim` instead of `no_load_optim`.
+                setattr(flags, name.removeprefix("no_"), False)
+        if self.assignment.rank == 0:
+            print(
+                f"everstep: WARNING: The script chose to load {base} when it was read, and now "
+                f"{save}. The job loads {base}. everstep creates --save before the first "
+                "checkpoint, so let the script look for latest_checkpointed_iteration.txt in it."
+            )
