@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 from dataclasses import dataclass, fields
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -69,21 +71,34 @@ def split_arguments(line: str) -> list[str]:
     """Split a command line as a shell would, but expand nothing. Raises ValueError."""
     # shlex keeps escaped line breaks, and would see a comment in the middle of a word.
     kept_or_dropped = r"""('[^']*'|"(?:\\.|[^"\\])*"|\\[^\n]#?)|\\\n|(?<!\S)#[^\n]*"""
-    # A YAML block after `|` keeps the line breaks that end its comments, and its last one.
-    if not (line.endswith("\n") and "\n" in line.strip()):
-        for found in re.finditer(kept_or_dropped, line, flags=re.DOTALL):
-            if found[0].startswith("#") and (hidden := _ARGUMENT.findall(found[0])):
-                raise ValueError(
-                    f"script.arguments: A comment hides {', '.join(hidden)}, because it runs to "
-                    "the end of its line, and YAML joins the lines after `>`. Begin the text with "
-                    "`|` instead, or remove the comment."
-                )
+    for found in re.finditer(kept_or_dropped, line, flags=re.DOTALL):
+        if found[0].startswith("#"):
+            _check_comment(line, found.start(), found[0])
     try:
         return shlex.split(re.sub(kept_or_dropped, r"\1", line, flags=re.DOTALL))
     except ValueError as error:
         raise ValueError(
             f"script.arguments: {error}. Check the quotes and backslashes, or write a list."
         ) from None
+
+
+@cache
+def _check_comment(text: str, start: int, comment: str) -> None:
+    """Warn once about a comment that may have swallowed later lines, or raise ValueError."""
+    if not (hidden := _ARGUMENT.findall(comment)):
+        return
+    problem = (
+        f"script.arguments: A comment hides {', '.join(hidden)}, because it runs to the end of its "
+        "line, and YAML joins the lines after `>`. Begin the text with `|` and give each unused "
+        "flag its own line, or remove the comment."
+    )
+    # Helm rewrites the YAML, so only the text itself can show that its lines were joined.
+    if "\n" not in text:
+        raise ValueError(problem)
+    has_own_line = not text[:start].rpartition("\n")[2].strip()
+    is_one_flag = len(hidden) == 1 and comment.lstrip("# ").startswith(hidden[0])
+    if not (has_own_line and is_one_flag):
+        print(f"WARNING: {problem}", file=sys.stderr)
 
 
 class ScriptConfig(Settings):

@@ -125,13 +125,27 @@ def test_arguments_are_split_as_bash_splits_them():
     assert split_arguments(line) == words.splitlines()
 
 
-@pytest.mark.parametrize("style", [">", ">-"])
 @pytest.mark.parametrize("later", ["--bf16", "train.train_iters=5"])
-def test_a_comment_that_hides_the_arguments_of_later_lines_is_refused(style, later):
+def test_a_comment_that_hides_the_arguments_of_later_lines_is_refused(later):
     lines = f"\n  --lr 1  # raised on Monday\n  {later}\n"
     with pytest.raises(ValueError, match=f"comment hides {later}"):
-        split_arguments(yaml.safe_load(style + lines))
+        split_arguments(yaml.safe_load(f">-{lines}"))
     assert split_arguments(yaml.safe_load(f"|{lines}  # --fp16\n")) == ["--lr", "1", later]
+
+
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        (">\n --a # why\n --b\n", True),
+        (">\n --a # why\n --b\n\n # the end\n", True),
+        (">-\n --a\n\n # why\n --b\n", True),
+        ("|-\n --a\n # --b 1\n", False),
+        ("|\n # --b\n --a", False),
+    ],
+)
+def test_a_comment_that_may_hide_later_lines_gets_a_warning(text, warns, capsys):
+    assert split_arguments(yaml.safe_load(text)) == ["--a"]
+    assert ("comment hides --b" in capsys.readouterr().err) == warns
 
 
 def test_a_comment_without_arguments_and_a_quoted_hash_are_accepted():
