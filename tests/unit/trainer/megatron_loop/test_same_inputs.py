@@ -58,6 +58,14 @@ def test_the_fields_of_bridges_sections_are_kept(run):
     assert run(optimizer=section(0.2)).optimizer.lr == 0.1
 
 
+def test_flags_that_only_sound_like_the_plans_are_kept(run):
+    kept = ["data_parallel_sharding_strategy", "use_tp_pp_dp_mapping", "grpo_samples_per_iteration"]
+    names = [*kept, "data_parallel_size", "dp_rank", "gradient_accumulation_fusion"]
+    run(**dict.fromkeys(names, 1))
+    args = run(**dict.fromkeys(names, 2))
+    assert [name for name in names if getattr(args, name) == 1] == kept
+
+
 def test_values_that_differ_by_rank_stay(run):
     run(seed=0)
     run(seed=0)

@@ -13,10 +13,14 @@ Values: TypeAlias = dict[str, str]
 MOST_SHOWN, MOST_CHARACTERS = 5, 120
 _VARYING: Final = re.compile(
     # The plan decides these,
-    r"^((local|global|node)_)?rank$|(^|_)("
-    r"world|data_parallel|dp|n?nodes?|gpus|nproc|device|host|hostname|addr|port|pid|accumulation"
+    r"^((local|global|node|dp|data_parallel)_)?rank$|^(dp|data_parallel)$|(^|_)("
+    r"world|(data_parallel|dp)_(size|degree)|n?nodes?|gpus|nproc|device|host|hostname|addr|port|pid"
+    r"|grad(ient)?_accumulation$|accumulation_steps"
+    # this depends on the machine,
+    r"|accumulation_fusion"
     # these depend on what there is to resume from,
-    r"|load(?!_balanc)|save$|finetune|ckpt_step|checkpoint|resume|restarts?|iteration|consumed"
+    r"|(?<!logits_)load(?!_balanc)|save$|finetune|ckpt_step|checkpoint(?!_activations)"
+    r"|resume|restarts?|(?<!per_)iteration|consumed"
     r"|opt_param_scheduler|perform_initialization"
     # and these only name outputs.
     r"|wandb|tensorboard|mlflow|comet|logger|(log|output)_dir|run_name|run_id|timestamp"
