@@ -35,6 +35,8 @@ class LastLoad(msgspec.Struct, frozen=True):
     """Whether changed flags made this state, so that the tracked checkpoint does not hold it."""
     non_persistent: str | None = None
     """The directory of the run's non-persistent checkpoints: absolute, or relative to --save."""
+    in_load: int | None = None
+    """The iteration that --load offered, by which a copy of it is recognized."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

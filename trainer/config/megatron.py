@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
@@ -44,11 +45,20 @@ class LoadConfig(Settings):
         """Whether training starts at another iteration than that of the loaded checkpoint."""
         return self.finetune or self.iteration is not None
 
+    def offered_iteration(self) -> int | None:
+        """Return the iteration of the chosen checkpoint in --load, if any. Raises OSError."""
+        if self.folder is None:
+            return None
+        return self.step or latest_iteration(self.folder)
+
     def own_non_persistent(self, save: str) -> str | None:
         """Return the directory of the non-persistent checkpoints that the run may resume from.
 
         The default one is relative to `save`.
         """
+        if self.folder is None:
+            # Megatron would load none of them, so they may be another run's.
+            return None
         is_default = self.non_persistent == f"{self.folder}/{NON_PERSISTENT}"
         if self.renumbers and (not is_default or is_same_folder(self.folder, save)):
             # It may hold the run's initial weights, under the iteration of another run.

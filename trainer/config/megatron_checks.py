@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.config.base import Settings
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
 
@@ -108,8 +109,12 @@ def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
     why = of_flags.megatron.why_exact_batch
     if why and config.train.batch_tolerance and not config.megatron.why_exact_batch:
         yield f"train.batch_tolerance: Set it to 0, because {why}."
+    trains_nothing = of_flags.megatron.why_no_snapshots == TRAINS_NOTHING
     for name, source in FROM_FLAGS.items():
         section, setting = name.split(".")
+        if trains_nothing and (section == "checkpoint" or setting == "why_no_snapshots"):
+            # Older job files describe an evaluation like a job that trains.
+            continue
         given, meant = (getattr(job, section).model_dump()[setting] for job in (config, of_flags))
         if name == "megatron.load" and not given["resets"]:
             # Older job files lack them.

@@ -27,6 +27,8 @@ from everstep.trainer.config.run import RunConfig
 
 BRIEF_SECONDS: Final = 2.0
 """The time for which a process retries a read that it can do without."""
+_ENDS_EARLY: Final = "the script ended without calling pretrain"
+"""The beginning of `megatron.why_no_hooks` for a script that exits with 0, as on a stop file."""
 
 
 class NotResumable(ValueError):
@@ -120,9 +122,11 @@ def loop_of_run(run_dir: Path) -> str | None:
 
 
 def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
-    """Return the directory for a job's files, so that an evaluation leaves a run's as they are."""
+    """Return the directory for a job's files. One that will not train leaves a run's alone."""
     if config.megatron.why_no_snapshots == TRAINS_NOTHING and loop_of_run(run_dir):
         return run_dir / "evaluation"
+    if (config.megatron.why_no_hooks or "").startswith(_ENDS_EARLY) and loop_of_run(run_dir):
+        return run_dir / "without_training"
     return run_dir
 
 

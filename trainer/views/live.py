@@ -118,6 +118,7 @@ from everstep.elastic.run_files.spike_history import SPIKES
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.health.formatting import counted, duration, gist
 from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.views.progress_text import (
     delays_of,
     guest_of,
@@ -542,7 +543,7 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
             return f"A snapshot is taken every {entry.steps:g} steps, {why}"
         case SnapshotIntervalEntry():
             return "A snapshot is taken after every step again"
-        case NoSnapshotsEntry():
+        case NoSnapshotsEntry() if entry.reason != TRAINS_NOTHING:
             return f"WARNING: {no_snapshots(entry.reason, entry.saves)}"
         case GuestsRefusedEntry():
             return f"From now on, {no_guests(entry.reason)}"

@@ -11,8 +11,10 @@ from typing import TypeVar, cast
 
 from msgspec.structs import replace
 
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
-from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.protocol.journal.job import RestartEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry, TakenBackEntry
 
 Kind = TypeVar("Kind", bound=JournalEntry)
 
@@ -27,6 +29,8 @@ class Journaled:
         self._entries: defaultdict[type[JournalEntry], dict[EntryId, JournalEntry]] = defaultdict(
             dict
         )
+        self._untrained: list[TakenBackEntry] | None = None
+        """The rollbacks since a restart on Megatron's loop, or None once the job has trained."""
         for entry in entries:
             self.add(entry)
 
@@ -47,6 +51,22 @@ class Journaled:
             )
         if (identity := entry.identity) is not None:
             self._entries[type(entry)][identity] = entry
+        match entry:
+            case RestartEntry(loop="megatron"):
+                self.forget_failed_start()
+                self._untrained = []
+            case TakenBackEntry() if self._untrained is not None:
+                self._untrained.append(entry)
+            case ResumedEntry() | CheckpointEntry():
+                self._untrained = None
+
+    def forget_failed_start(self) -> None:
+        """Forget that the latest start went back to its first step, if it never trained from there.
+
+        A start that loads successfully moves newer states aside, so any that are left still count.
+        """
+        if rollbacks := self._untrained:
+            self.forget(entry for entry in rollbacks if entry.step == rollbacks[0].step)
 
     def forget(self, entries: Iterable[JournalEntry]) -> None:
         """Remove journal entries from the index, so that they can be written again."""

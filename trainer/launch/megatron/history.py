@@ -56,6 +56,7 @@ class History:
                     self.update, self.has_rolled_back = entry.update or None, False
                 case RollbackEntry():
                     self.has_rolled_back = True
+        journaled.forget_failed_start()
         self.checkpoints = {
             checkpoint.step + 1: checkpoint.generation
             for checkpoint in journaled_checkpoints(journaled)
@@ -83,6 +84,7 @@ class History:
             # One without a size was only found on disk, and may be non-persistent.
             if entry.generation >= generation and entry.bytes
             if not self._corrupt.include(entry.generation, entry.step)
+            if not is_void(entry.generation, entry.step, self._discarded_steps)
         ]
         return max(saves)[1] if saves else 0
 

@@ -14,6 +14,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
@@ -123,6 +124,8 @@ class MegatronLoop(Loop[MegatronStart]):
         yield after_a_loss(shape, devices, config.checkpoint.is_on)
         if warning := memory_warning(shape, devices):
             yield warning
+        if config.megatron.why_no_snapshots == TRAINS_NOTHING:
+            return
         if why := config.megatron.without_snapshots:
             yield no_snapshots(why, config.checkpoint.is_on)
         elif sign := config.megatron.sign_of_trouble:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 from everstep.elastic.checkpoint.last_load import (
     LastLoad,
@@ -25,11 +24,12 @@ from everstep.trainer.launch.resume import (
 
 
 def as_ordered(
-    tracked: MegatronStart, latest: MegatronStart, order: Order, config: RunConfig
+    tracked: MegatronStart, latest: MegatronStart, order: Order, config: RunConfig, first: int
 ) -> MegatronStart:
     """Return the start that the user has ordered. Raises NotResumable and OSError.
 
     `tracked` starts from the tracker's checkpoint, and `latest` from any newer non-persistent one.
+    The run began after iteration `first`.
     """
     found, save, notes = latest, tracked.save, list(tracked.notes)
     if order.tracker_was:
@@ -37,7 +37,7 @@ def as_ordered(
         _check_exists(save, found.saved or 0, f"{save}/{TRACKER}")
         notes.append(f"The tracker was set back from {order.tracker_was} to {found.saved}.")
     if order.changes:
-        found = _with_new_flags(found, order.changes, config)
+        found = _with_new_flags(found, order.changes, config, first)
         notes.append(f"The loading flags have changed ({order.changes}), and apply once.")
     elif order.is_repeated:
         found = replace(found, checkpoint=None)
@@ -53,7 +53,9 @@ def as_ordered(
     )
 
 
-def _with_new_flags(found: MegatronStart, changes: str, config: RunConfig) -> MegatronStart:
+def _with_new_flags(
+    found: MegatronStart, changes: str, config: RunConfig, first: int
+) -> MegatronStart:
     """Return the start that changed flags select in a run with saved state. Raises NotResumable."""
     load, save = config.megatron.load, found.save
     changed = f"The loading flags have changed ({changes})"
@@ -80,10 +82,10 @@ def _with_new_flags(found: MegatronStart, changes: str, config: RunConfig) -> Me
         raise NotResumable(
             f"{changed}, and now select no checkpoint. To resume, give --load {save}. {ANEW}"
         )
-    if not iteration and Path(source).resolve().is_relative_to(Path(save).resolve()):
+    if not iteration or (iteration == first and not is_from_save):
         raise NotResumable(
-            f"{changed}, so the job would start over from {source}, inside its own --save. Choose "
-            "another --save and --run-dir."
+            f"{changed}, so the run would start over from {source}. To do that, choose another "
+            f"--save and --run-dir. To resume, give --load {save} without --finetune."
         )
     return replace(found, iteration=iteration, source=source, checkpoint=None)
 

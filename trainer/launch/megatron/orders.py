@@ -1,7 +1,8 @@
 """Tells what the user has ordered since a run last loaded its state. It does no I/O.
 
 Slurm and Kubernetes restart a job with the command that it was submitted with, so a flag such as
---ckpt-step must not apply at every start. Only a change is an order.
+--ckpt-step must not apply at every start. Only a new flag or value is an order, and not even that
+if a batch script may work it out anew for each job of a chain.
 """
 
 from __future__ import annotations
@@ -25,35 +26,53 @@ class Order:
 
 
 def order_since(
-    last: LastLoad, flags: LoadFlags, *, tracked: int | None, saved_since: int, is_rolled_back: bool
+    last: LastLoad,
+    flags: LoadFlags,
+    *,
+    tracked: int | None,
+    in_load: int | None,
+    saved_since: int,
+    is_rolled_back: bool,
 ) -> Order:
     """Compare a start with the run's `last` load.
 
     `tracked` is None if the tracker is missing or damaged. `saved_since` is the iteration of the
     latest save after that load, or 0. `is_rolled_back` says whether a rollback came after it.
+    `in_load` is the iteration that a changed --load offers, if any.
     """
     expected = saved_since
     # The base of a fine-tuning run may lie beyond the iteration that its first save tracks.
     if not (saved_since or is_rolled_back) and (last.tracked or 0) <= last.iteration:
         expected = last.tracked or 0
     tracker_was = expected if tracked is not None and tracked < expected else 0
-    if flags != last.flags and not _only_resume(flags, last, tracked):
+    new = {name for name, value in flags.items() if last.flags.get(name) != value}
+    # Megatron uses that only at a run's beginning.
+    new.discard("--pretrained-checkpoint")
+    is_from_save = flags.get("--load") == SAVE
+    if is_from_save or _is_copy(flags, last, tracked, in_load):
+        new.discard("--load")
+    if is_from_save and flags.get("--ckpt-step") == tracked and not tracker_was:
+        new.discard("--ckpt-step")
+    if new:
         return Order(_changes(last.flags, flags), tracker_was)
-    if flags != last.flags or not last.is_ordered or saved_since:
+    was_from_save = last.flags.get("--load") == SAVE
+    is_same_command = flags.keys() == last.flags.keys() and is_from_save == was_from_save
+    if not (is_same_command and last.is_ordered) or saved_since:
         return Order(tracker_was=tracker_was)
     if tracker_was:
-        follows_tracker = flags.get("--load") == SAVE and "--ckpt-step" not in flags
+        follows_tracker = is_from_save and "--ckpt-step" not in flags
         return Order(tracker_was=tracker_was, is_repeated=follows_tracker)
     return Order(is_repeated=tracked in (None, last.tracked))
 
 
-def _only_resume(flags: LoadFlags, last: LastLoad, tracked: int | None) -> bool:
-    """Return whether the flags ask for the run's whole latest state, as a requeue does."""
-    rest, name = dict(flags), "--pretrained-checkpoint"
-    # Megatron uses that only while --load has no checkpoint.
-    if tracked is not None or flags.get(name) == last.flags.get(name):
-        rest.pop(name, None)
-    return rest == {"--load": SAVE}
+def _is_copy(flags: LoadFlags, last: LastLoad, tracked: int | None, in_load: int | None) -> bool:
+    """Return whether --load may just be another path to what the run has already, as if staged."""
+    if last.flags.get("--load", SAVE) == SAVE:
+        return False
+    if "--finetune" in flags or "--override-ckpt-iteration" in flags:
+        return True
+    is_of_save = in_load == tracked and flags.keys() == last.flags.keys()
+    return is_of_save or in_load in (None, last.in_load)
 
 
 def _changes(before: LoadFlags, now: LoadFlags) -> str:

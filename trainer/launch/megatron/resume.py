@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -36,7 +37,7 @@ from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
 from everstep.elastic.snapshots.files import newest_on_disk
-from everstep.trainer.config.checkpoint_flags import load_flags
+from everstep.trainer.config.checkpoint_flags import SAVE, load_flags
 from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import value_of, with_settings
@@ -101,25 +102,35 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     has_trained = earlier is not None and bool(earlier.committed_steps or history.checkpoints)
     is_own = bool(save) and is_same_job and has_trained and _other_save(found, run_dir) is None
     last = read_last_load(save) if is_own else None
-    order = _order(last, config, history) if last else Order()
+    order = _order(last, config, history) if is_own else Order()
     found = replace(found, is_alone_in_save=last is not None and not load.renumbers)
     if saved and is_same_job and not (may_be_initial and tracked_iteration(save)):
         found = _resumed(found, saved, history, config.megatron)
     else:
         iteration, source = as_flags_say(config.megatron)
         found = replace(found, iteration=iteration, source=source)
-    if last and saved and order.is_repeated and not order.tracker_was:
-        found = as_ordered_before(found, last, config)
-    latest = _with_non_persistent(found, load, history, last) if is_own else found
+    repeated = last if order.is_repeated and not order.tracker_was else None
+    # What the run has saved is compared with what it loaded, whatever has become of --load since.
+    latest, is_from_save = found, is_same_folder(load.folder, save)
+    if repeated and (saved or not is_from_save):
+        latest = replace(found, iteration=repeated.iteration, checkpoint=None, is_ordered=True)
+    elif is_own and not (found.checkpoint or is_from_save):
+        latest = replace(found, iteration=min(found.iteration, history.first_iteration))
+    if is_own:
+        latest = _with_non_persistent(latest, load, history, last)
     # Agents write a snapshot there if Megatron cannot save a checkpoint, or not in time.
     written = newest_on_disk(save, history.has_snapshot) if save else None
     if (order.changes or order.tracker_was) and (saved is not None or latest.checkpoint or written):
-        found = as_ordered(found, latest, order, config)
+        found = as_ordered(found, latest, order, config, history.first_iteration)
     elif written is not None and written.step >= latest.iteration:
         source = written.folder_in(save)
         found = replace(latest, iteration=written.step + 1, source=source, snapshot_on_disk=written)
-    else:
+    elif latest.checkpoint:
         found = latest
+    elif repeated and saved:
+        found = as_ordered_before(found, repeated, config)
+    if is_own:
+        found = replace(found, notes=(*found.notes, *_unused_non_persistent(found, load)))
     resumes = bool(found.checkpoint or found.snapshot_on_disk)
     if resumes:
         found = replace(found, notes=(*found.notes, *_unused_flags(config, last)))
@@ -137,10 +148,15 @@ def _flags_of(config: RunConfig) -> LoadFlags:
     return load_flags(config.megatron.load, config.checkpoint.location, config.script.arguments)
 
 
-def _order(last: LastLoad, config: RunConfig, history: History) -> Order:
+def _order(last: LastLoad | None, config: RunConfig, history: History) -> Order:
+    flags = _flags_of(config)
+    # Without the record, the journal still tells what the tracker should name.
+    last = last or LastLoad(flags, generation=0, iteration=0, tracked=None)
+    is_other_load = flags.get("--load") not in (SAVE, last.flags.get("--load"))
     return order_since(
         last,
-        _flags_of(config),
+        flags,
+        in_load=config.megatron.load.offered_iteration() if is_other_load else None,
         tracked=tracked_iteration(config.checkpoint.location),
         saved_since=history.saved_since(last.generation),
         is_rolled_back=history.is_rolled_back_since(last.generation),
@@ -218,16 +234,35 @@ def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path
 
 def _unused_flags(config: RunConfig, last: LastLoad | None) -> Iterator[str]:
     """Yield a note about the flags that torchrun would apply again, and a requeue does not."""
-    names = [
-        name for name in _flags_of(config) if name not in ("--load", "--pretrained-checkpoint")
-    ]
-    if names:
-        why = "they are unchanged" if last else "the run has no record of earlier flags"
+    flags, paths = _flags_of(config), ("--load", "--pretrained-checkpoint")
+    for name in paths:
+        path = flags.get(name, SAVE)
+        if path != SAVE and (last is None or path != last.flags.get(name)):
+            yield (
+                f"{name} {path} is not loaded, because the run has its own state. To start from "
+                "it, choose another --save and --run-dir."
+            )
+    if last and "--load" in last.flags and "--load" not in flags:
+        yield f"A run resumes even without --load. {ANEW}"
+    if names := [name for name in flags if name not in paths]:
+        why = "they ask for nothing new" if last else "the run has no record of earlier flags"
         yield (
-            f"These flags do not apply to this start, because {why}: {', '.join(names)}. They "
-            "apply once whenever a loading flag changes. To return to an earlier iteration, you "
-            "can also use `everstep rollback`."
+            f"These flags do not apply to this start, because {why}: {', '.join(names)}. To apply "
+            "them, let the job train once without them, and add them again. To return to a "
+            "checkpoint, even the latest, use `everstep rollback`."
         )
+
+
+def _unused_non_persistent(found: MegatronStart, load: LoadConfig) -> Iterator[str]:
+    """Yield a note about a newer non-persistent checkpoint that need not be the run's."""
+    if load.own_non_persistent(found.save) is None:
+        with suppress(OSError):
+            if (newest := newest_non_persistent(found.save, load.non_persistent)) > found.iteration:
+                yield (
+                    f"The run does not resume from iteration {newest} in {load.non_persistent}, "
+                    f"which may be another run's. If it is this run's, give --load {found.save} "
+                    "without --finetune."
+                )
 
 
 def _check_learning_rate(before: Sequence[str], config: RunConfig) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -15,7 +16,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     tracked_iteration,
 )
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
-from everstep.elastic.checkpoint.skipped import set_aside, set_non_persistent_aside
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, set_aside, set_non_persistent_aside
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checkpoint_flags import load_flags
@@ -119,11 +120,18 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
             # Still no checkpoint has the result of that order.
             return
     own = config.megatron.load.own_non_persistent(save)
+    in_load = None
+    # A run that resumes does not need its --load.
+    with suppress(OSError):
+        in_load = config.megatron.load.offered_iteration()
+    if in_load is None and before is not None:
+        in_load = before.in_load
+    record = LastLoad(flags, plan.generation, iteration, tracked, is_ordered, own, in_load)
     try:
-        write_last_load(save, LastLoad(flags, plan.generation, iteration, tracked, is_ordered, own))
+        write_last_load(save, record)
     except OSError as error:
         # A full disk must not keep a requeued job from training.
-        if is_changed or assignment.snapshots.abandoned:
+        if assignment.snapshots.abandoned:
             raise
         print(f"WARNING: The next start may not notice changed loading flags: {error}")
 
@@ -147,7 +155,9 @@ def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
             f"iteration {saved}. Start the job again to resume from it."
         )
     moved = _in_save(assignment, partial(set_aside, save, iteration))
-    if own := flags.own_non_persistent(save):
+    own = flags.own_non_persistent(save)
+    # At a run's beginning, whatever lies outside --save is another run's.
+    if own and (iteration or own == NON_PERSISTENT):
         moved += _in_save(assignment, partial(set_non_persistent_aside, save, own, iteration))
     return moved
 

@@ -50,7 +50,7 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.launch import preflight
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron import flags as megatron_flags
-from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.launch.megatron.flags import Flags, job_settings, read_flags
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
@@ -100,7 +100,8 @@ class Job:
         self.started_with, run, found = self.prepare(**load_flags)
         self.run_dir.mkdir(parents=True, exist_ok=True)
         recorder = Recorder(self.run_dir, "pretrain", {}, lambda *_: None)
-        recorder.add_entry(0.0, StartEntry(job="pretrain") if recorder.is_new else RestartEntry())
+        restart = RestartEntry(loop="megatron")
+        recorder.add_entry(0.0, StartEntry(job="pretrain") if recorder.is_new else restart)
         shape = replace(shape_of(), megatron=run.shape.megatron)
         on_disk = shards_on_disk(str(self.save))
         stage = MegatronStage(shape, recorder=recorder, runs=runs, on_disk=on_disk)
@@ -408,7 +409,7 @@ def test_a_run_without_recorded_flags_is_requeued_and_names_the_unused_ones(job)
     assert (
         "resumes after iteration 25" in said and "no record of earlier flags: --ckpt-step" in said
     )
-    assert "use `everstep rollback`" in said
+    assert "use `everstep rollback`" in said and "train once without them" in said
     job.settings["checkpoint"]["location"] = str(job.folder / "new")
     job.run_dir = job.folder / "new/run"
     assert job.start(folder=job.save, step=10) == (10, False)
@@ -452,15 +453,109 @@ def test_a_late_controller_does_not_repeat_an_order(job):
     assert (found.iteration, found.abandoned) == (15, 0)
 
 
-@pytest.mark.parametrize(("finetune", "first", "moved"), [(False, 15, [20]), (True, 0, [10, 20])])
-def test_another_load_applies_once_and_moves_newer_checkpoints_aside(job, finetune, first, moved):
+def test_another_load_applies_once_and_moves_newer_checkpoints_aside(job):
     job.trains(10, 20)
     (folder_of(job.save, 10) / METADATA).touch()
-    flags = {"folder": saved(job.folder / "other", 15), "finetune": finetune}
-    assert lose_memory(job.trains(**flags)) == first
-    assert iterations(job.save / SKIPPED) == moved
-    assert job.trains(20, **flags).plan.resume_step == first
-    assert job.start(**flags) == (20, True)
+    other = saved(job.folder / "other", 15)
+    assert lose_memory(job.trains(folder=other)) == 15
+    assert iterations(job.save / SKIPPED) == [20]
+    assert job.trains(20, folder=other).plan.resume_step == 15
+    assert job.start(folder=other) == job.start(folder=saved(job.folder / "copy", 15)) == (20, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "flags", "staged"),
+    [
+        ("folder", {"finetune": True}, 7),
+        ("pretrained", {"folder": None}, 5),
+        ("folder", {}, 5),
+        ("folder", {}, 20),
+    ],
+)
+def test_a_chain_that_stages_what_it_loads_resumes_with_a_note(job, name, flags, staged):
+    job.trains(10, 20, **flags, **{name: saved(job.folder / "job1", 5)})
+    job.has_snapshot(SnapshotId(1, 24))
+    flags = flags | {name: saved(job.folder / "job2", staged)}
+    assert "job2 is not loaded" in job.prepare(**flags).found.describe(job.run_dir)
+    assert job.trains(**flags).plan.resume_step == 25 and iterations(job.save) == [10, 20]
+
+
+@pytest.mark.parametrize("flags", [{"finetune": True}, RESET])
+def test_an_order_that_would_start_the_run_over_is_refused(job, flags):
+    job.trains(10, folder=(base := saved(job.folder / "base", 5)))
+    with pytest.raises(RunRefused, match=r"would start over .* another --save"):
+        job.prepare(folder=base, **flags)
+
+
+@pytest.mark.parametrize("left", [RESET, {"step": 10}, {"folder": None}])
+def test_removing_a_flag_is_a_requeue(job, left):
+    job.trains(10, 20)
+    job.trains(40, step=10, **RESET)
+    assert job.start(**{"folder": job.save} | left) == (40, True)
+
+
+def test_adding_a_flag_applies_the_others_too(job):
+    job.trains(10, 20)
+    job.trains(40, step=10)
+    assert job.start(folder=job.save, step=10, **RESET) == (10, False)
+
+
+def test_flags_that_ask_for_nothing_new_keep_the_snapshot(job):
+    job.trains(10, folder=(base := saved(job.folder / "base", 50)), finetune=True, **RESET)
+    job.has_snapshot(SnapshotId(1, 14))
+    for flags in {"folder": base}, {"folder": job.save}, {"folder": job.save, "step": 10}:
+        found = job.prepare(**flags, **RESET).found
+        assert found.iteration == 15 and "`everstep rollback`" in found.describe(job.run_dir)
+
+
+def test_an_order_that_never_loaded_discards_nothing(job):
+    job.trains(10, 20)
+    job.has_snapshot(SnapshotId(1, 28))
+    for _ in range(2):
+        job.controlled(runs=False, folder=job.save, step=10)
+    assert job.trains().plan.resume_step == 29
+    refuse(stage := job.controlled(runs=False, folder=job.save))
+    assert stage.plan.resume_step == 20
+
+
+@pytest.mark.parametrize("loaded", [5, 15])
+def test_the_snapshot_after_an_order_wins_whatever_becomes_of_its_source(job, loaded):
+    job.trains(10, 20)
+    (folder_of(job.save, 10) / METADATA).touch()
+    stage = job.trains(folder=(other := saved(job.folder / "other", loaded)))
+    job.has_snapshot(SnapshotId(stage.plan.generation, 17))
+    assert job.trains(folder=saved(other, 90)).plan.resume_step == 18
+    shutil.rmtree(other)
+    assert job.trains(folder=other).plan.resume_step == 18
+
+
+@pytest.mark.parametrize("finetune", [False, True])
+def test_a_non_persistent_checkpoint_that_may_be_foreign_is_only_named(job, finetune):
+    fast = saved_whole(job.folder / "fast", 70)
+    base = saved(job.folder / "base", 90) if finetune else None
+    flags = {"folder": base, "finetune": finetune, "non_persistent": fast}
+    job.trains(10, **flags)
+    assert job.trains(**flags).plan.resume_step == 10
+    assert (iterations(fast), latest_iteration(fast)) == ([70], 70)
+    assert f"iteration 70 in {fast}" in job.prepare(**flags).found.describe(job.run_dir)
+    assert job.start(folder=job.save, non_persistent=fast) == (70, True), "the note's remedy"
+
+
+def test_the_journal_alone_shows_that_the_tracker_was_set_back(job):
+    job.controlled(10, 20)
+    job.has_snapshot(SnapshotId(1, 24))
+    assert "from 20 to 10" in job.prepare(folder=saved(job.save, 10)).found.describe(job.run_dir)
+    stage = job.trains()
+    assert stage.plan.resume_step == 10
+    job.has_snapshot(SnapshotId(stage.plan.generation, 12))
+    assert job.start(folder=job.save) == (13, True)
+
+
+def test_a_tracker_that_a_fallback_set_back_is_no_order_without_the_record(job):
+    job.controlled(10, 20)
+    refuse(stage := job.controlled(runs=False))
+    job.has_snapshot(SnapshotId(stage.plan.generation, 12))
+    assert job.start(folder=saved(job.save, 10)) == (13, True)
 
 
 def test_changing_from_fine_tuning_flags_to_a_plain_resume_keeps_the_snapshot(job):
@@ -474,7 +569,7 @@ def test_changing_from_fine_tuning_flags_to_a_plain_resume_keeps_the_snapshot(jo
     [
         ({"step": 15}, "--ckpt-step names iteration 15, .* 10, 20"),
         ({"finetune": True}, "overwrite the checkpoints .* another --save"),
-        ({"folder": None}, r"\(no --load\), and now select no checkpoint. To resume, give --load"),
+        ({"folder": None, **RESET}, "now select no checkpoint. To resume, give --load"),
     ],
 )
 def test_flags_that_cannot_be_obeyed_are_refused_with_a_remedy(job, flags, words):
@@ -543,6 +638,21 @@ def test_an_evaluation_has_its_own_run_directory_and_no_save(job):
     assert not found.is_done(config)
 
 
+def test_a_script_that_ends_before_pretrain_leaves_the_run_alone(job):
+    job.has_run(20, "checkpoint")
+    Path(job.script.path).write_text("raise SystemExit(0)")
+    job.settings = read_flags(job.script).settings
+    assert job.prepare().run.run_dir == job.run_dir / "without_training"
+
+
+def test_an_older_job_file_of_an_evaluation_may_have_a_save(job):
+    older = job.config()
+    job.settings["checkpoint"] = {"every_seconds": None}
+    job.settings["megatron"]["why_no_snapshots"] = TRAINS_NOTHING
+    megatron_flags.check_against_flags(older, job.script, job.flags())
+    assert "No snapshots are taken" not in "".join(loop_of(job.config()).dry_run_notes())
+
+
 def test_a_finished_run_whose_save_was_deleted_is_refused(job):
     job.run_dir = job.folder / "run"
     job.has_run(100, "checkpoint", outcome="completed")
@@ -560,12 +670,15 @@ def test_a_finished_run_starts_again_with_other_arguments(job):
         assert found.is_done(config) == (not arguments)
 
 
-def test_the_run_directory_of_a_run_with_another_save_is_refused(job):
+@pytest.mark.parametrize(
+    "role", [None, Role(has_controller=True), Role(range(1, 2), reads_run=True)]
+)
+def test_the_run_directory_of_a_run_with_another_save_is_refused(job, role):
     job.run_dir = job.folder / "runs/pretrain"
     job.has_run(100, "checkpoint", outcome="completed")
     job.settings["checkpoint"]["location"] = str(job.folder / "sft")
     with pytest.raises(RunRefused, match=f"with --save {job.save}, .* another --run-dir"):
-        job.prepare(folder=saved(job.save, 100), finetune=True)
+        job.prepare(role=role, folder=saved(job.save, 100), finetune=True)
 
 
 def test_a_run_that_was_moved_with_its_save_resumes(job):
