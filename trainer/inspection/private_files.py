@@ -26,6 +26,7 @@ from stat import S_ISDIR, S_ISREG
 from typing import Any, Final
 from uuid import uuid4
 
+from everstep.trainer.inspection import read_only_programs
 from everstep.trainer.script.file_changes import WRITING
 
 MOST_BYTES: Final = 2**30
@@ -69,6 +70,8 @@ class PrivateFiles:
 
     def install(self) -> None:
         """Put this process and its forks into the view, for good."""
+        if not self.creates_for_real:
+            read_only_programs.install(self.folder, _is_for_a_cache)
         handlers: dict[str, Plain] = {
             **dict.fromkeys(_LOOKING, self._look),
             **dict.fromkeys(("lstat", "readlink"), self._look_at_link),
@@ -120,6 +123,8 @@ class PrivateFiles:
 
     def may_have_caused(self, error: str) -> bool:
         """Return whether a script may have failed because only Python sees its new files."""
+        if error and read_only_programs.has_any_failed():
+            return True
         if not (error and self.created):
             return False
         words = {*re.split(r"""[\s/'":,=>;]""", " ".join([error, *self._commands]))}
@@ -172,8 +177,7 @@ class PrivateFiles:
         place = self._place(seen)
         if place.is_relative_to("/proc") or {self.folder, *self._own} & {place, *place.parents}:
             return True
-        frames = traceback.walk_stack(sys._getframe())
-        return any(_KEEPS_A_CACHE.match(str(it.f_globals.get("__name__"))) for it, _ in frames)
+        return _is_for_a_cache()
 
     def _writable(self, seen: Path, *, keeps_content: bool = True) -> Path:
         """Return the place at which the script may write or create `seen`."""
@@ -291,6 +295,11 @@ class PrivateFiles:
         seen = self._resolve("-", path).parent if isinstance(path, int) else self._resolve(path)
         os.chdir(self._place(seen))
         self._working_directory = seen
+
+
+def _is_for_a_cache() -> bool:
+    frames = traceback.walk_stack(sys._getframe())
+    return any(_KEEPS_A_CACHE.match(str(it.f_globals.get("__name__"))) for it, _ in frames)
 
 
 def intercept(owner: object, name: str, handler: Plain) -> None:

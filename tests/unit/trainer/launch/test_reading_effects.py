@@ -11,6 +11,7 @@ from shutil import copytree
 import psutil
 import pytest
 
+from everstep.elastic.linux import landlock
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import read_flags
@@ -77,17 +78,30 @@ def test_a_script_sees_its_changes_to_files_and_nobody_else_does(habit):
 def test_no_handler_runs_and_no_child_or_temporary_file_is_left():
     source = f"""
 child = subprocess.Popen(["tail", "-f", "/dev/null"], start_new_session=True)
-os.system(f"echo {{child.pid}} {{tempfile.mkdtemp()}} > made")
-atexit.register(os.system, "touch ran")
+# Unlike os.system, this function may still write.
+from posix import system
+system(f"echo {{child.pid}} {{tempfile.mkdtemp()}} > made")
+atexit.register(system, "touch ran")
 try:
     {TRAINS}
 except BaseException:
-    os.system("touch ran")
+    system("touch ran")
     sys.exit(1)
 """
     assert "own training loop" in finding(source)
     child, folder = Path("made").read_text().split()
     assert not (Path("ran").exists() or psutil.pid_exists(int(child)) or Path(folder).exists())
+
+
+@pytest.mark.skipif(not landlock.version(), reason="this kernel has no Landlock")
+def test_programs_can_read_and_use_temporary_files_but_change_none_of_the_users():
+    before = files()
+    source = """
+os.system("rm -r old; echo more >> link; : > link; mv old new; touch other")
+assert subprocess.check_output("mktemp > /dev/null && cat link", shell=True) == b"tokens"
+"""
+    assert "own training loop" in finding(source + TRAINS)
+    assert files() == before
 
 
 def test_a_folder_that_another_program_needs_is_created_with_a_warning():
@@ -153,12 +167,12 @@ def test_a_second_read_can_be_shown_the_folders_of_the_first():
 def test_ctrl_c_ends_the_read_without_running_a_handler():
     os.mkfifo("started")
     source = """
-import signal
+import posix, signal
 try:
     Path("started").write_text(str(os.getppid()))
     signal.pause()
 finally:
-    os.system("touch ran")
+    posix.system("touch ran")
 """
     program = f"from {read_flags.__module__} import *; read_flags({script(source)!r})"
     with subprocess.Popen([sys.executable, "-c", program], start_new_session=True) as launcher:
