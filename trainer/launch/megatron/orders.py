@@ -51,8 +51,6 @@ def order_since(
     is_from_save = flags.get("--load") == SAVE
     if is_from_save or _is_copy(flags, last, tracked, in_load):
         new.discard("--load")
-    if is_from_save and flags.get("--ckpt-step") == tracked and not tracker_was:
-        new.discard("--ckpt-step")
     if new:
         return Order(_changes(last.flags, flags), tracker_was)
     was_from_save = last.flags.get("--load") == SAVE

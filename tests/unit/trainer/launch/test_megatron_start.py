@@ -503,9 +503,10 @@ def test_adding_a_flag_applies_the_others_too(job):
 def test_flags_that_ask_for_nothing_new_keep_the_snapshot(job):
     job.trains(10, folder=(base := saved(job.folder / "base", 50)), finetune=True, **RESET)
     job.has_snapshot(SnapshotId(1, 14))
-    for flags in {"folder": base}, {"folder": job.save}, {"folder": job.save, "step": 10}:
+    for flags in {"folder": base}, {"folder": job.save}:
         found = job.prepare(**flags, **RESET).found
         assert found.iteration == 15 and "`everstep rollback`" in found.describe(job.run_dir)
+    assert job.prepare(folder=job.save, step=10, **RESET).found.iteration == 10
 
 
 def test_an_order_that_never_loaded_discards_nothing(job):
