@@ -467,9 +467,8 @@ class Controller:
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job. If the request says so, first save a checkpoint of the current step."""
         job = self._job
-        # Even with nothing to save, the first SIGTERM must reach the handler of a Megatron script.
-        has_script = job.plan is not None and job.plan.snapshots is not None
-        if event.save or (event.is_urgent and has_script and job.ending is None):
+        # Even with nothing to save, the first SIGTERM must reach the script's handler.
+        if event.save or (event.is_urgent and job.passes_on_sigterm and job.ending is None):
             return job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
         return end(job.phases, event.outcome, event.reason)
 

@@ -114,6 +114,8 @@ class Job(ABC):
 
     updates: Updates
     errors: PlanErrors
+    passes_on_sigterm = False
+    """Whether the ranks run a script that may have its own handler."""
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         shape, devices, limits = inputs.shape, inputs.devices, inputs.limits

@@ -21,9 +21,9 @@ UNPICKLERS = {
     *("pickle", "_pickle", "marshal", "shelve", "dbm", "cloudpickle", "dill", "joblib"),
     *("multiprocessing.managers", "multiprocessing.shared_memory", "torch.distributed.rpc"),
 }
-ALLOWED_OF_MULTIPROCESSING = {"Pipe", "Connection", "util", "Popen"}
-"""The third only tells a directory, and the last starts no process: it is changed for those of a
-user's script."""
+ALLOWED_OF_MULTIPROCESSING = {"Pipe", "Connection", "wait", "StorageWeakRef", "util", "Popen"}
+"""`StorageWeakRef` only identifies memory, and `util` only tells a directory. `Popen` starts no
+process: it is changed for those of a user's script."""
 CALLS = {
     *("read_metadata", "read_pickle", "unsafe_load", "full_load", "Unpickler"),
     *("all_gather_object", "gather_object", "broadcast_object_list", "scatter_object_list"),

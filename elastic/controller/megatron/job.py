@@ -111,6 +111,7 @@ class MegatronJob(Job):
 
     saves: MegatronSaves
     updates: CommandUpdates
+    passes_on_sigterm = True
     errors: Evidence
 
     def __init__(self, inputs: JobInputs, now: float) -> None:

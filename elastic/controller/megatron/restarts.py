@@ -55,6 +55,7 @@ STILL_RUNNING_SECONDS = 300.0
 class RestartsJob(Job):
     """The controller's state of a job at the level `restarts`, built from the store."""
 
+    passes_on_sigterm = True
     errors: Evidence
 
     def __init__(self, inputs: JobInputs, now: float) -> None:

@@ -14,7 +14,7 @@ handled: Final = threading.Event()
 forwarded: Final = threading.Event()
 """Set once the rank only lives on for the sake of the handler."""
 exits_in_order: Final = threading.Event()
-"""Set if the job has --exit-signal-handler, with which a stop leaves through the script's code."""
+"""Set if a stop leaves through the script's cleanup code: for --exit-signal-handler or Ctrl-C."""
 
 
 def ignore(number: int, frame: FrameType | None) -> None:

@@ -131,6 +131,10 @@ class Saves:
         self.unsaved = {iteration for iteration in self.unsaved if iteration > newest}
         self.unfinalized, self.blocked_seconds = [], {}
 
+    def wait_for_reports(self) -> None:
+        """Return once the controller has been sent all finalized checkpoints."""
+        self._reporting.submit(lambda: None).result()
+
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()

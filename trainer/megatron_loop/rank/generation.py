@@ -162,7 +162,7 @@ class _InFullReplica(Generation):
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
-        hooks.attach(AfterTraining(self._steps.pretrain_returned))
+        hooks.attach(AfterTraining(self._steps.report_last_save))
         if assignment.plan.resume_step >= assignment.config.train.steps:
             # Only the script's work after training is left.
             hooks.attach(FinishedData())
@@ -214,6 +214,9 @@ class _InFullReplica(Generation):
         # The script may have caught the error of an aborted collective, and returned.
         self._interruption.check()
         self._resources.callback(_refuse_to_stay)
+        if sigterm.forwarded.is_set():
+            # The job would otherwise end on an older snapshot than the handler's checkpoint.
+            self._steps.report_last_save()
         self._watch.set_after_training(True)
         python_exit.join_threads()
         _exit_as_python_does()

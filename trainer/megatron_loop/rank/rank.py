@@ -32,6 +32,7 @@ from everstep.elastic.protocol.messages import (
     HandlesSigterm,
     Left,
     Quiesce,
+    SaveRequested,
     ScriptRaised,
 )
 from everstep.elastic.run_files.output import survive_stalled_output
@@ -161,9 +162,8 @@ class Rank:
         from everstep.trainer.megatron_loop.communicators import keeper
         from everstep.trainer.megatron_loop.rank import error_reports
 
-        is_halt = (
-            request := assignment.save_request
-        ) is not None and request.outcome != "interrupted"
+        request = assignment.save_request
+        is_halt = request is not None and request.outcome != "interrupted"
         if type(error) is errors.Stopped and sigterm.exits_in_order.is_set() and not is_halt:
             raise SystemExit(0) from None
         leaving = error
@@ -377,7 +377,7 @@ class Rank:
         # The plan may have ended before the watch began to follow it.
         self._on_interruption(assignment, lambda _: interruption.set())
         self._inbox.deliver_to(self._watch.receive)
-        self._inbox.deliver_to(_forward_sigterm)
+        self._inbox.deliver_to(_forward_signals)
         interruption.check()
         self._generation = prepare(assignment, self._link, self._watch)
         self._generation.activate()
@@ -406,7 +406,9 @@ def _ends_plan(message: Received, assignment: Assignment) -> TypeGuard[Quiesce]:
     )
 
 
-def _forward_sigterm(message: Received) -> None:
+def _forward_signals(message: Received) -> None:
+    if isinstance(message, SaveRequested) and message.reason.endswith("received SIGINT"):
+        sigterm.exits_in_order.set()
     if isinstance(message, Quiesce) and message.after_sigterm:
         sigterm.forwarded.set()
         sigterm.deliver()

@@ -553,12 +553,13 @@ class Steps:
             self._receive_metrics(self._vote.result().news)
         self._receive_metrics(self.votes.cast(name, news=self._reports.news()).result().news)
 
-    def pretrain_returned(self) -> None:
+    def report_last_save(self) -> None:
         """Report the final checkpoint, so that no later error takes the job back before it."""
-        if self._done in self._saves.unfinalized:
+        if self._done in self._saves.unfinalized and not self._loop.is_saving:
             self._count_vote()
             self._guests.dismiss(pauses=False)
             self._finalize()
+            self._saves.wait_for_reports()
 
     def script_ended(self) -> None:
         """Wait until the script has ended normally on all ranks, and report the remaining steps."""

@@ -548,11 +548,13 @@ data:
       agent_port: 9401
       port: 9400
     script:
-      arguments: --num-layers 32 --hidden-size 4096 --num-attention-heads 32 --seq-length
-        4096 --max-position-embeddings 4096 --tensor-model-parallel-size 8 --use-distributed-optimizer
-        --bf16 --micro-batch-size 1 --global-batch-size 256 --train-iters 100000 --lr
-        3e-4 --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer --data-path
-        /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
+      arguments: |
+        --num-layers 32 --hidden-size 4096 --num-attention-heads 32
+        --seq-length 4096 --max-position-embeddings 4096
+        --tensor-model-parallel-size 8 --use-distributed-optimizer --bf16
+        --micro-batch-size 1 --global-batch-size 256 --train-iters 100000 --lr 3e-4
+        --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
+        --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
         --save /data/checkpoints --load /data/checkpoints --save-interval 1000
       loop: megatron
       path: /opt/Megatron-LM/pretrain_gpt.py
@@ -749,7 +751,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-74fb07a2
+  name: run1-upgrade-c76ec90a
   labels:
     helm.sh/chart: everstep-0.5.0
     app.kubernetes.io/version: "0.5.0"
@@ -793,7 +795,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=066fd6f8affa0e608a286e7931a54d1fc255c3ab9390a6820929dc9cfdaaab88
+        - --checksum=db57d7d20eaf7bc6fc608641ef51c39908c973eaf280587ed2409e15c3139e25
         command:
         - everstep
         - upgrade

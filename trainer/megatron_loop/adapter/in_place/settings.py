@@ -62,10 +62,9 @@ class Settings:
         (gc.enable if self._collects else gc.disable)()
         gc.set_threshold(*self._thresholds)
         multiprocessing.set_start_method(self._start_method, force=True)
+        signal.alarm(0)
         for number, handler in self._signals.items():
             if handler is not None and signal.getsignal(number) is not handler:
-                if number == signal.SIGALRM:
-                    signal.alarm(0)
                 signal.signal(number, handler)
         warnings.resetwarnings()
         vars(warnings)["filters"] += self._filters

@@ -259,7 +259,14 @@ class TrainingLoop(ABC):
         # If the script has bypassed `train`, this call has what a save needs.
         self._train_arguments = self._train_arguments or dict(call.arguments)
         self._ensure_logged(step := self._state.iteration - 1)
-        return self._end(step, exits=bool(call()))
+        exits = self._end(step, exits=bool(call()))
+        callbacks = self._train_arguments.get("callback_manager")
+        is_cut_short = self._is_told_to_exit and not sigterm.exits_in_order.is_set()
+        if is_cut_short and callbacks and callbacks.has_callbacks("on_train_end"):
+            # Megatron's own exit would tell the script that training is over.
+            self.finish_saving()
+            self._stop()
+        return exits
 
     def _end(self, step: int, *, exits: bool) -> bool:
         if self._order.end(step) and not exits:
