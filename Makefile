@@ -120,7 +120,7 @@ $(WHEELS)/unpacked:
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the planted bugs take whatever time is still idle.
 SUITES := test-megatron-loop test-kubernetes test-own-loop test-services test-slurm test-bridge-and-verify \
-	test-engine test-rest test-gpu-check test-oldest-megatron test-installed check-workflows
+	test-conformance test-engine test-rest test-gpu-check test-oldest-megatron test-installed check-workflows
 test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) --background test-planted-bugs
 
@@ -227,6 +227,11 @@ test-bridge-and-verify: conda-setup
 test-megatron-loop: $(STAMP) conda-setup
 	$(call conda-pytest) tests/gpu/megatron_loop $(addprefix --ignore ,$(MEGATRON_RECOVERY_TESTS) $(UNSHARED_TESTS))
 
+# Scripts under torchrun and under everstep. Asynchronous saves need nvidia-resiliency-ext.
+CONFORMANCE = $(call conda-pytest,$(CONDA)/packages/nvrx) tests/gpu/conformance
+test-conformance: $(STAMP) conda-setup
+	$(CONFORMANCE)
+
 # The emulator's kernels and the runs of stock Megatron, and the other tests that need its scripts.
 ENGINE_TESTS := tests/gpu/transformer_engine tests/gpu/stock_megatron
 test-engine: conda-setup
@@ -266,7 +271,7 @@ clean: ## Remove runs and caches, but keep .venv*
 
 # What `make test-all` needs in each environment.
 setup-all: kube-install $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/transformers4
-conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge)
+conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
 
 # The first test would compile the GPU emulator too, but a core is idle while pip installs.
 conda-emulator: conda-setup

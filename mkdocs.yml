@@ -38,6 +38,7 @@ nav:
   - Getting started:
       - Introduction: index.md
       - quickstart.md
+      - torchrun.md
       - verify.md
       - forks.md
       - workloads.md

@@ -2,8 +2,8 @@
 # about an hour on two cores, so split one that grows beyond that.
 
 MEGATRON_AREAS := recoveries guests shrinking state operations
-CHAOS_PARTS := $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run versions gpu-check kubernetes \
-	simulation properties own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
+CHAOS_PARTS := $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run conformance combinations \
+	versions gpu-check kubernetes simulation properties own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS)
 
 # Megatron's loop. These are patterns of the files in tests/gpu/megatron_loop.
@@ -30,6 +30,12 @@ chaos-scripts: $(STAMP) conda-setup $(CONDA)/packages/loaders
 
 chaos-long-run: $(STAMP) conda-setup
 	$(call conda-pytest) -m chaos $(LONG_RUN)
+
+chaos-conformance: $(STAMP) conda-setup
+	$(CONFORMANCE) -m chaos -k 'not combination'
+
+chaos-combinations: $(STAMP) conda-setup
+	$(CONFORMANCE) -m chaos -k combination
 
 # Both loops.
 
@@ -80,7 +86,7 @@ chaos-rest: setup-all
 
 .PHONY: test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
 
-test-add-ons: conda-setup $(CONDA)/packages/nvrx
+test-add-ons: conda-setup
 	$(call conda-pytest,$(OLDEST)) -m chaos tests/gpu/megatron_loop/test_any_version.py
 	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \

@@ -21,7 +21,12 @@ in_subprocess._ask = measuring.ask
 gc.set_threshold(50_000)
 properties.load_profile()
 # These folders need megatron-core 0.19 or newer, so they run only where a suite names them.
-collect_ignore = ["gpu/transformer_engine", "gpu/megatron_loop", "gpu/stock_megatron"]
+collect_ignore = [
+    "gpu/transformer_engine",
+    "gpu/megatron_loop",
+    "gpu/stock_megatron",
+    "gpu/conformance",
+]
 
 
 def pytest_configure() -> None:

@@ -69,7 +69,8 @@ def run_stock(
         **(environment or {}),
     }
     command = [str(Path(script).resolve()), *words(*flags)]
-    failure = _server(transformer_engine, checkout).run(folder, command, ranks, shared, seconds)
+    request = folder, command, ranks, shared, seconds
+    failure = server(transformer_engine, checkout).ask(request, seconds + IMPORT_SECONDS)
     found = reports.read_reports(reported)
     if failure:
         what, culprits = failure
@@ -108,22 +109,22 @@ def _end_of(log):
 _SERVERS = {}
 
 
-def _server(transformer_engine, checkout=None):
+def server(transformer_engine, checkout=None, module="tests.gpu.stock_megatron.server"):
     """Megatron looks for Transformer Engine when it is imported, so that needs its own server."""
-    key = transformer_engine, checkout
+    key = transformer_engine, checkout, module
     if key not in _SERVERS or not _SERVERS[key].is_running:
-        _SERVERS[key] = _Server(rank_variables(*key))
+        _SERVERS[key] = _Server(module, rank_variables(transformer_engine, checkout))
     return _SERVERS[key]
 
 
 class _Server:
-    """A process of server.py. It runs one job at a time, and ends with this process."""
+    """A process of `module`. It runs one job at a time, and ends with this process."""
 
-    def __init__(self, environment):
+    def __init__(self, module, environment):
         self._connection, theirs = multiprocessing.Pipe()
         with theirs, tempfile.NamedTemporaryFile(prefix="stock-server-") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.gpu.stock_megatron.server", str(theirs.fileno())],
+                [sys.executable, "-m", module, str(theirs.fileno())],
                 env=environment,
                 cwd=ROOT,
                 pass_fds=[theirs.fileno()],
@@ -134,7 +135,7 @@ class _Server:
             atexit.register(self.close)
             theirs.close()
             try:
-                self._answer(IMPORT_SECONDS)
+                self.answer(IMPORT_SECONDS)
             except StockFailed:
                 said = _end_of(Path(log.name))
                 raise StockFailed(f"Stock Megatron cannot be imported.\n{said}") from None
@@ -143,16 +144,16 @@ class _Server:
     def is_running(self):
         return self._process.poll() is None
 
-    def run(self, folder, command, ranks, environment, seconds):
-        self._connection.send((folder, command, ranks, environment, seconds))
-        return self._answer(seconds + IMPORT_SECONDS)
+    def ask(self, request, seconds):
+        self._connection.send(request)
+        return self.answer(seconds)
 
     def close(self):
         self._process.terminate()
         self._process.wait()
         self._connection.close()
 
-    def _answer(self, seconds):
+    def answer(self, seconds):
         """After an interruption the server is closed, or the next job would get this answer."""
         try:
             if not self._connection.poll(seconds):

@@ -1,0 +1,147 @@
+"""The intended differences from torchrun. The suite allows no others, and docs/torchrun.md prints
+each function's docstring.
+
+A function gets a `comparison.Difference`, and returns whether it explains it. Where everstep trains
+differently, none does: the scenario names the `equivalent` start under torchrun instead.
+"""
+
+import re
+
+TRAINING = {"samples", "weights", "evaluated samples", "evaluated weights", "log"}
+
+
+def own_files(it):
+    """**everstep has files of its own**: the [run directory](run-directory.md), and in `--save` a
+    lock file and the folder `everstep`. It creates `--save` before the script runs. If the launcher
+    is killed, the ranks' last lines are only in [their logs](monitoring.md#logs)."""
+    if it.kind == "log":
+        return it.ours is None and "cut_power" in it.start.at.values()
+    own = r"(runs|[\w/]+/(run|everstep))(/(?!skipped).*)?|saved\w*(/\w+\.owner)?"
+    return it.theirs is None and re.fullmatch(own, str(it.name))
+
+
+def more_is_saved(it):
+    """**Fewer steps are lost.** A recovery continues from memory, and a job that is stopped or
+    gives up [saves first](fault-tolerance.md#saving-when-a-job-ends), so it has one more checkpoint
+    and resumes from there."""
+    is_at_a_stop = it.number in it.saved_at_stops
+    if it.kind == "checkpoint":
+        stops = it.saved_at_stops.values()
+        stays = int(it.name[-7:]) in stops and not re.search("retain|most-recent", it.flags)
+        return it.theirs is None and it.is_loadable and (is_at_a_stop or stays)
+    if it.kind == "first iteration":
+        is_next = it.ours == it.saved_at_stops.get(it.number - 1, -1) + 1
+        return it.is_later and is_next and not it.start.may_go_back
+    if it.kind in ("tracker", "last iteration"):
+        return is_at_a_stop and it.is_later
+    return is_at_a_stop and it.kind in TRAINING and it.theirs is None
+
+
+def sigterm_stops_at_once(it):
+    """**SIGTERM does not wait for the step**, even with `--exit-signal-handler`, because the notice
+    may be short. The job saves its last committed one, which is at most two earlier."""
+    if not ("cancel" in str(it.start.at) and "--exit-signal-handler" in it.flags):
+        return False
+    if it.kind in ("tracker", "last iteration"):
+        return int(it.ours or 0) >= int(it.theirs) - 2
+    if it.kind in {*TRAINING, "checkpoint"} and it.ours is None:
+        return int(re.findall(r"\d+", str(it.name))[-1]) > it.saved_at_stops[it.number]
+    return False
+
+
+def substitutes(it):
+    """**A later checkpoint [replaces a lost one](fault-tolerance.md#which-checkpoints-are-kept)**,
+    if the job has continued from memory past an iteration whose save failed."""
+    if it.kind != "checkpoint":
+        return it.kind == "substitutes"
+    iteration, named = int(it.name[-7:]), it.all_ours.get(("substitutes", ""), {})
+    if it.ours is None:
+        substitute = f"saved/iter_{named.get(iteration, 0):07}"
+        return isinstance(it.all_ours.get(("checkpoint", substitute)), dict)
+    return it.theirs is None and it.is_loadable and iteration in named.values()
+
+
+def exit_code_18(it):
+    """**A job that has saved and wants a requeue exits with 18**: after `--exit-interval`,
+    `--exit-duration-in-mins` or a signal."""
+    is_early = it.theirs == 0 and not any("test set" in str(name) for _, name in it.all_theirs)
+    is_by_flags = is_early and re.search("--exit-(interval|duration)", it.flags)
+    is_asked = is_by_flags or it.start.is_stopped
+    return it.kind == "exit code" and it.ours == 18 and is_asked
+
+
+def exit_codes_of_failures(it):
+    """**A job that fails exits with 2 if it cannot start, or else with 3**, where torchrun exits
+    with 1. It [may try more often](failure-policy.md) before that."""
+    return it.kind == "exit code" and it.theirs == 1 and it.ours in (2, 3) and it.start.fails
+
+
+def orders_hold_once(_):
+    """**A loading flag is [carried out once](resume.md).** A recovery, or a requeue with the same
+    command, resumes instead of applying `--finetune`, `--ckpt-step` or `--no-load-optim` again."""
+
+
+def finished_runs_stay(it):
+    """**The command of a finished run exits with 0 at once**, without running the script again."""
+    is_repeated = it.number > 1 and not (it.start.edit or it.start.flags)
+    is_finished = it.all_theirs.get(("first iteration", "")) is None
+    is_left_out = it.kind in ("evaluated samples", "log") or (it.kind == "handler" and not it.ours)
+    return is_repeated and is_finished and is_left_out
+
+
+def newer_state_moves_aside(it):
+    """**Going back overwrites nothing.** Newer checkpoints move to `everstep/skipped` in
+    `--save`."""
+    if not any(start.may_go_back for start in it.history):
+        return False
+    if "everstep/skipped" in str(it.name):
+        return True
+    folder = str(it.name).rpartition("/")[2]
+    moved = (value for (_, name), value in it.all_ours.items() if f"skipped/{folder}" in str(name))
+    return it.kind == "checkpoint" and it.ours is None and it.theirs in moved
+
+
+def edits_wait(_):
+    """**A recovery adopts no edits** of the code, flags or data sets. They take effect at the next
+    start or [update](updates.md)."""
+
+
+def refusals(_):
+    """**A job that would do harm is refused**, with the remedy: one that would
+    [overwrite or leave its run's checkpoints](resume.md#change-what-a-run-loads), or whose script
+    ignores `RANK` and `WORLD_SIZE`."""
+
+
+def more_starts(it):
+    """**The script starts more often.** It is [read](loops.md#how-everstep-reads-a-script) before
+    the job starts, and `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
+    return it.number > 1 and it.kind == "handler" and it.name.startswith("the preparation")
+
+
+def full_checkpoints(_):
+    """**Checkpoints always have the whole state**, despite `--no-save-optim` or `--no-save-rng`.
+    Snapshots replace local checkpoints and Megatron's own fault tolerance. Each start names the
+    flags that it overrules."""
+
+
+def missing_switches(_):
+    """**A [forgotten switch](loops.md#how-the-default-loop-is-chosen) is set**, with a message,
+    where Megatron would stop and ask for it."""
+
+
+INTENDED = (
+    more_is_saved,
+    sigterm_stops_at_once,
+    substitutes,
+    orders_hold_once,
+    finished_runs_stay,
+    newer_state_moves_aside,
+    edits_wait,
+    refusals,
+    more_starts,
+    full_checkpoints,
+    missing_switches,
+    exit_code_18,
+    exit_codes_of_failures,
+    own_files,
+)

@@ -1,0 +1,93 @@
+"""What can befall a job. Each event strikes once, from the last rank, as an iteration begins."""
+
+import errno
+import json
+import os
+import select
+import signal
+import threading
+from pathlib import Path
+
+import probe
+import torch
+from torch.distributed.checkpoint import filesystem
+
+
+def strike(iteration, _model):
+    name = probe.ORDERS["events"].get(str(iteration))
+    mark = probe.RECORD / f"event-{iteration}"
+    if name and probe.rank() == torch.distributed.get_world_size() - 1 and not mark.exists():
+        mark.touch()
+        globals()[name]()
+
+
+def kill(*_, **__):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def raise_error():
+    raise OSError(errno.EIO, "The data is away.")
+
+
+def kill_in_save():
+    """The rank dies in the next save, once it has made a file."""
+    from megatron.core.dist_checkpointing.strategies import filesystem_async
+
+    filesystem._write_item = filesystem_async._write_item = kill
+
+
+def kill_in_test():
+    """The rank dies on the test set, after the last checkpoint."""
+    from megatron.training import training
+
+    def evaluate(prefix, *given, plain=training.evaluate_and_print_results, **named):
+        return kill() if "test" in prefix else plain(prefix, *given, **named)
+
+    training.evaluate_and_print_results = evaluate
+
+
+def stall_saves():
+    """Asynchronous saves from now on take longer than this process lives."""
+    from nvidia_resiliency_ext.checkpointing.async_ckpt.core import AsyncCallsQueue
+
+    AsyncCallsQueue.maybe_finalize_async_calls = lambda *_, **__: []
+
+
+def cancel(number=signal.SIGTERM, answer="received sig"):
+    """SIGTERM to the launchers, as from Kubernetes. The rank waits until that has had an effect."""
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    signal.set_wakeup_fd(writing)
+    _signal_launchers(number)
+    while not any(answer in it.read_text().lower() for it in probe.RECORD.glob("*.out")):
+        if select.select([reading], [], [], 0.05)[0] and number in os.read(reading, 100):
+            return
+
+
+def cancel_in_a_long_step():
+    """The step ends only if the signal reaches the rank."""
+    cancel(answer="no launcher says this")
+
+
+def interrupt():
+    cancel(signal.SIGINT)
+
+
+def warn():
+    """As Slurm's --signal does before the time limit."""
+    cancel(signal.SIGUSR1)
+
+
+def cut_power():
+    _signal_launchers(signal.SIGKILL)
+    threading.Event().wait()
+
+
+def edit_blend():
+    """Someone prepares the next run."""
+    Path("blend.txt").write_text("1 web 9 code")
+
+
+def _signal_launchers(number):
+    for pid in json.loads((probe.RECORD / "launchers.json").read_text()):
+        os.kill(pid, number)
