@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import posix
 import signal
 import sys
 from argparse import Namespace
@@ -18,6 +19,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 import torch
 
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
 from everstep.ntp.common.without_triton import tolerate_missing_triton
@@ -117,6 +119,7 @@ class _Read:
                 flags = _flags(self.script, outcome, grids, found, self.execs)
                 new = tuple(str(path) for path in self.process.files.created if path.is_dir())
                 answer = msgspec.structs.replace(flags, files=files(), folders=new)
+                found.error = found.error or _unseen_load(outcome)
             except BaseException as error:
                 answer = _after_error(self.script, error, found.notes)
             self.process.end(answer, found.error)
@@ -143,6 +146,14 @@ class _Read:
             os.set_inheritable(descriptor, True)
         made.environment["CUDA_VISIBLE_DEVICES"] = ""
         made.start_python(f"from {__name__} import resume; resume({kept.fileno()})")
+
+
+def _unseen_load(args: Namespace) -> str:
+    """Return --load if the launcher would miss it there, as when the script stages it, or ""."""
+    if not args.load or (args.save and is_same_folder(args.load, args.save)):
+        return ""
+    # Unlike `os`, this module sees the real files.
+    return "" if posix.access(Path(args.load, TRACKER), os.F_OK) else str(args.load)
 
 
 def _imported_since(before: set[str]) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,7 @@ def install(scratch: Path, is_exempt: Callable[[], bool]) -> None:
         if is_exempt():
             plain(program, *given, **named)
             return
-        scripts_own = named.get("preexec_fn") or (lambda: None)
-        named["preexec_fn"] = lambda: (landlock.restrict(rules), scripts_own())
+        named["preexec_fn"] = partial(_prepare, rules, named.get("preexec_fn"))
         named["env"] = {**(named.get("env") or os.environ), "TMPDIR": str(scratch)}
         plain(program, *given, **named)
         _started.append(program)
@@ -38,6 +38,12 @@ def install(scratch: Path, is_exempt: Callable[[], bool]) -> None:
 
     subprocess.Popen.__init__ = start  # type: ignore[method-assign, assignment]
     os.system = system
+
+
+def _prepare(rules: int, scripts_own: Callable[[], object] | None) -> None:
+    landlock.restrict(rules)
+    if scripts_own is not None:
+        scripts_own()
 
 
 def has_any_failed() -> bool:

@@ -195,7 +195,10 @@ LOADING = {
         HALF, Start("--use-checkpoint-args", at={8: "kill"})
     ),
     "a script stages its --load": scenario(
-        HALF, Start("--load staged", edit=move("saved", "base")), habits="stages_its_checkpoint"
+        HALF,
+        Start("--load staged", edit=move("saved", "base")),
+        habits="stages_its_checkpoint",
+        says="resumes after iteration 4",
     ),
     "a run continues in another folder": scenario(
         HALF, Start("--save saved2 --exit-interval 6"), Start("--save saved2 --load saved2")

@@ -16,7 +16,7 @@ def own_files(it):
     is killed, the ranks' last lines are only in [their logs](monitoring.md#logs)."""
     if it.kind == "log":
         return it.ours is None and "cut_power" in it.start.at.values()
-    own = r"(runs|[\w/]+/(run|everstep))(/(?!skipped).*)?|saved\w*(/\w+\.owner)?"
+    own = r"(runs|[\w/]+/(run|everstep))(/(?!skipped).*)?|saved\w*(/[\w-]+\.owner)?"
     return it.theirs is None and re.fullmatch(own, str(it.name))
 
 
