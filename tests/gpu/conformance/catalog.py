@@ -133,6 +133,7 @@ EXITS = {
 }
 
 SAVING = {
+    "a recovery repeats a rolling save": scenario(Start(at={7: "kill"}), flags=ROLLING),
     "a kill in the save of a retained iteration": scenario(
         Start(at={4: "kill_in_save"}), flags="--save-retain-interval 4"
     ),

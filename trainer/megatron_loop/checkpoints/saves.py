@@ -29,6 +29,7 @@ from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.state.kept_checkpoints import (
     KeptCheckpoints,
     remove_partial_non_persistent,
+    remove_repeated_non_persistent,
 )
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes.votes import Votes
@@ -76,7 +77,7 @@ class Saves:
         self._retained = retained
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
-        tidy = self._tidy_non_persistent
+        tidy = self._non_persistent_begins
         hooks.attach(SaveErrors(self._agree, self._record_failure, writing, tidy, self._displaced))
         hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue())
 
@@ -90,7 +91,8 @@ class Saves:
         if self._assignment.rank == 0:
             self._folder.save_begins(step)
             self._kept.save_begins(iteration, self.unsaved, is_extra=iteration not in self.unsaved)
-            self._tidy_non_persistent()
+        if folder := self._idle_non_persistent_folder():
+            remove_partial_non_persistent(folder, None)
 
     def has_failed(self, step: int) -> bool:
         """Wait for asynchronous saves, and return whether the latest save of `step` failed."""
@@ -165,13 +167,22 @@ class Saves:
         self._has_retention = True
         return self._kept.most_recent(count, newest or self.newest + 1)
 
-    def _tidy_non_persistent(self, spared: int | None = None) -> None:
+    def _non_persistent_begins(self, iteration: int) -> None:
+        if folder := self._idle_non_persistent_folder():
+            remove_partial_non_persistent(folder, iteration)
+            if self._assignment.snapshots.restore is not None:
+                remove_repeated_non_persistent(folder, iteration)
+        # No rank may write before that is done.
+        self._agree(())
+
+    def _idle_non_persistent_folder(self) -> str | None:
+        """Return the directory of non-persistent checkpoints, if this rank may tidy it now."""
         is_used = self._assignment.rank == 0 and _flag("non_persistent_ckpt_type") == "global"
-        if is_used and not library.current().is_saving():
-            save = self._assignment.config.checkpoint.location
-            folder = _flag("non_persistent_global_ckpt_dir") or f"{save}/{NON_PERSISTENT}"
-            if not is_same_folder(folder, save):
-                remove_partial_non_persistent(folder, spared)
+        if not is_used or library.current().is_saving():
+            return None
+        save = self._assignment.config.checkpoint.location
+        folder = _flag("non_persistent_global_ckpt_dir") or f"{save}/{NON_PERSISTENT}"
+        return None if is_same_folder(folder, save) else folder
 
     def _is_retained(self, iteration: int) -> bool:
         """Return whether a save must not delete the checkpoint before it, that of `iteration`."""

@@ -16,9 +16,11 @@ from typing import Final
 import msgspec
 
 from everstep.elastic.checkpoint.megatron_tracker import (
+    complete_iterations,
     folder_of,
     iterations,
     latest_iteration,
+    point_tracker_at,
     replace_tracker,
     tracked_iteration,
 )
@@ -180,6 +182,18 @@ def remove_partial_non_persistent(location: str, spared: int | None) -> None:
             if not stored_at(folder).is_complete:
                 shutil.rmtree(folder)
                 _say_removed(folder)
+
+
+def remove_repeated_non_persistent(location: str, iteration: int) -> None:
+    """Remove the non-persistent checkpoint that a repeated step is about to save again.
+
+    Megatron would otherwise delete the one before it, and then overwrite the only one left.
+    """
+    with suppress(OSError):
+        if tracked_iteration(location) == iteration:
+            earlier = [each for each in complete_iterations(location) if each < iteration]
+            point_tracker_at(location, max(earlier, default=None))
+            shutil.rmtree(folder_of(location, iteration))
 
 
 def _say_removed(folder: Path) -> None:
