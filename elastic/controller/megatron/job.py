@@ -537,6 +537,8 @@ class MegatronJob(Job):
         waits = self._replacements.wait(situation, restart, plan, now, is_warm=is_warm)
         if waits is not None:
             return result + waits
+        if isinstance(plan, Plan) and self._would_spoil_resume(plan, state):
+            return result + self._end.finish(state)
         if isinstance(plan, Plan):
             plan = self._with_check(self._in_place.add_to_plan(plan, now), state, chosen_from, now)
             return result + self._end.store(now) + self._publish_restart(plan, now)
@@ -546,6 +548,16 @@ class MegatronJob(Job):
             may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
             return result if may_start else result + self.halt(plan.reason, now)
         return result + self._shortage.wait(state, plan.reason, now)
+
+    def _would_spoil_resume(self, plan: Plan, state: State) -> bool:
+        """Return whether the rest of a terminated job would turn its snapshot into a checkpoint.
+
+        Back at its full size, Megatron would ignore that checkpoint's random states.
+        """
+        if self.ending is None or self.plan is None or not self._terminations.nodes:
+            return False
+        is_smaller = len(plan.whole_placement) < len(self.plan.whole_placement)
+        return is_smaller and self._states.is_saved(state)
 
     def _judge(self, state: State, now: float) -> list[Effect]:
         """Have the policy judge the latest plan, and halt or return to the old size if told to."""

@@ -84,6 +84,7 @@ BRIDGE = {
 }
 
 TWO_NODES = {
+    "two nodes keep their random states through a cancel": scenario(CANCELLED, Start(), nodes=2),
     "two nodes recover in place": scenario(KILLED, nodes=2, in_place=True),
     "two nodes are cancelled and go back": scenario(CANCELLED, Start("--ckpt-step 2"), nodes=2),
     "two nodes leave the export to rank 0": scenario(habits="leaves_the_export_to_rank_0", nodes=2),

@@ -8,7 +8,7 @@ from tests.gpu.conformance import launchers
 from tests.gpu.conformance.edits import TRACKER
 from tests.gpu.conformance.intended import INTENDED
 from tests.gpu.conformance.observations import UNLOADABLE, output_of
-from tests.gpu.conformance.scenario import Scenario
+from tests.gpu.conformance.scenario import FLAGS, Scenario
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Difference:
     all_theirs: dict
     all_ours: dict
     saved_at_stops: dict
-    """For each start that was cancelled or gave up, the iteration in everstep's tracker."""
+    """For each start that was cancelled or gave up, the iteration that everstep has saved."""
 
     @property
     def theirs(self):
@@ -45,7 +45,7 @@ class Difference:
 
     @property
     def flags(self):
-        return f"{self.scenario.flags} {self.start.flags}"
+        return f"{FLAGS} {self.scenario.flags} {self.start.flags}"
 
     @property
     def is_loadable(self):
@@ -66,7 +66,7 @@ class Difference:
 
 def differences(scenario, theirs, ours):
     saved_at_stops = {
-        number: int(seen.get(("tracker", TRACKER), 0))
+        number: _saved_iteration(seen)
         for number, (start, seen) in enumerate(zip(scenario.history, ours, strict=True), 1)
         if start.fails or start.is_stopped
     }
@@ -76,6 +76,11 @@ def differences(scenario, theirs, ours):
         for key in one | other
         if one.get(key) != other.get(key)
     ]
+
+
+def _saved_iteration(seen):
+    snapshots = re.findall(r"saved/everstep/snapshot-(\d+)", str([*seen]))
+    return max([int(seen.get(("tracker", TRACKER), 0)), *(int(step) + 1 for step in snapshots)])
 
 
 def check(scenario, folder):

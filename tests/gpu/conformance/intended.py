@@ -26,14 +26,20 @@ def more_is_saved(it):
     and resumes from there."""
     is_at_a_stop = it.number in it.saved_at_stops
     if it.kind == "checkpoint":
-        stops = it.saved_at_stops.values()
-        stays = int(it.name[-7:]) in stops and not re.search("retain|most-recent", it.flags)
+        iteration, has_retention = int(it.name[-7:]), re.search("retain|most-recent", it.flags)
+        if it.ours is None and is_at_a_stop and has_retention:
+            # The job may have reached the script's next save, which deletes this one.
+            interval = int(re.findall(r"--save-interval (\d+)", it.flags)[-1])
+            return iteration + interval <= it.saved_at_stops[it.number]
+        stays = iteration in it.saved_at_stops.values() and not has_retention
         return it.theirs is None and it.is_loadable and (is_at_a_stop or stays)
     if it.kind == "first iteration":
         is_next = it.ours == it.saved_at_stops.get(it.number - 1, -1) + 1
         return it.is_later and is_next and not it.start.may_go_back
     if it.kind in ("tracker", "last iteration"):
         return is_at_a_stop and it.is_later
+    if it.kind == "file":
+        return is_at_a_stop and it.name == "table" and it.ours.startswith(it.theirs)
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None
 
 

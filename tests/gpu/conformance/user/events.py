@@ -15,10 +15,15 @@ from torch.distributed.checkpoint import filesystem
 
 def strike(iteration, _model):
     name = probe.ORDERS["events"].get(str(iteration))
-    mark = probe.RECORD / f"event-{iteration}"
-    if name and probe.rank() == torch.distributed.get_world_size() - 1 and not mark.exists():
+    mark = probe.RECORD / (f"event-{iteration}" if _is_last_rank() else f"held-{probe.rank()}")
+    # All ranks wait for a signal, or chance would decide which of them begin the iteration.
+    if name and (_is_last_rank() or name in ("cancel", "cut_power")) and not mark.exists():
         mark.touch()
         globals()[name]()
+
+
+def _is_last_rank():
+    return probe.rank() == torch.distributed.get_world_size() - 1
 
 
 def kill(*_, **__):
@@ -89,5 +94,7 @@ def edit_blend():
 
 
 def _signal_launchers(number):
+    if not _is_last_rank():
+        return
     for pid in json.loads((probe.RECORD / "launchers.json").read_text()):
         os.kill(pid, number)
