@@ -25,9 +25,9 @@ IN_CI = {
         intended="orders_hold_once",
     ),
     "the tracker is edited after a cancel": scenario(
-        CANCELLED,
-        Start("--exit-interval 2", edit=go_back_to(1)),
-        flags="--save-interval 1",
+        Start(at={8: "cancel_in_a_long_step"}),
+        Start(edit=go_back_to(4)),
+        flags="--save-interval 4",
         intended="more_is_saved newer_state_moves_aside exit_code_18",
     ),
     "a kill switch": scenario(
@@ -50,8 +50,8 @@ IN_CI = {
         says="WORLD_SIZE=2",
     ),
     "a kill during an asynchronous save": scenario(
-        Start(at={4: "stall_saves", 8: "kill"}),
-        flags=f"{ASYNCHRONOUS} --save-interval 4 --save-retain-interval 4",
+        Start(at={6: "stall_saves", 12: "kill"}),
+        flags=f"{ASYNCHRONOUS} --train-iters 12 --save-interval 6 --save-retain-interval 6",
         intended="substitutes",
     ),
 }

@@ -45,7 +45,7 @@ def more_is_saved(it):
 
 def sigterm_stops_at_once(it):
     """**SIGTERM does not wait for the step**, even with `--exit-signal-handler`, because the notice
-    may be short. The job saves its last committed one, which is at most two earlier."""
+    may be short. The job saves its last committed one, by default at most two earlier."""
     if not ("cancel" in str(it.start.at) and "--exit-signal-handler" in it.flags):
         return False
     if it.kind in ("tracker", "last iteration"):
@@ -83,8 +83,9 @@ def exit_codes_of_failures(it):
 
 
 def orders_hold_once(_):
-    """**A loading flag is [carried out once](resume.md).** A recovery, or a requeue with the same
-    command, resumes instead of applying `--finetune`, `--ckpt-step` or `--no-load-optim` again."""
+    """**A loading flag is [carried out once](resume.md#change-what-a-run-loads).** A recovery, or
+    a requeue with the same command, resumes instead of applying `--finetune`, `--ckpt-step` or
+    `--no-load-optim` again."""
 
 
 def finished_runs_stay(it):
