@@ -41,12 +41,20 @@ MEGATRON := $(VENV)/packages/megatron
 OLDEST := $(CONDA)/packages/oldest-megatron
 MUON := $(CONDA)/packages/megatron19 $(CONDA)/packages/muon
 
+# torch's CUDA build, for the stub GPUs. requirements.txt has the newest, and its siblings the others.
+STUB_PINS := tests/stub_gpus/requirements
+NEWEST_TORCH := $(basename $(shell sed -n 's/^torch==//p' $(STUB_PINS).txt))
+OLDER_TORCHES := $(patsubst $(STUB_PINS)-%.txt,%,$(wildcard $(STUB_PINS)-*.txt))
+CUDA_TORCH := $(VENV)/packages/cuda-torch
+
 # $(call path,DIRECTORIES) puts add-ons, and this checkout's code, on the path of a command.
 path = PYTHONPATH=$(subst $() ,:,$(abspath $(1) src))
 PYTEST_OPTIONS := -q -rfEs $(if $(CI),--durations 15)
 PYTEST := $(BIN)/python -m pytest $(PYTEST_OPTIONS)
 conda-pytest = $(call path,$(1)) $(CONDA)/bin/python -m pytest $(PYTEST_OPTIONS)
 vendor-pytest = $(call path,$(1:%=$(VENDOR)/packages/%)) $(VENDOR)/bin/python -m pytest $(PYTEST_OPTIONS)
+# $(call on-stubs,VERSION) runs a command on stub GPUs, with that version of torch.
+on-stubs = $(call path,$(CUDA_TORCH)-$(1) $(MEGATRON)) $(BIN)/python -m tests.stub_gpus --gpus 4 --
 # Without RUNLEVEL, Debian would start the programs as services.
 APT_INSTALL := $(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends
 
@@ -119,13 +127,17 @@ $(WHEELS)/unpacked:
 
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the planted bugs take whatever time is still idle.
-SUITES := test-megatron-loop test-kubernetes test-own-loop test-services test-slurm test-bridge-and-verify \
-	test-conformance test-engine test-rest test-gpu-check test-oldest-megatron test-installed check-workflows
+SUITES := test-megatron-loop test-kubernetes test-own-loop test-real-nccl test-services test-slurm \
+	test-bridge-and-verify test-conformance test-engine test-rest test-gpu-check test-oldest-megatron \
+	test-installed check-workflows
 test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) --background test-planted-bugs
 
 list-ci:
 	@printf '%s\n' check docs demo test $(SUITES) test-planted-bugs
+
+test-real-nccl: setup-real-nccl ## Test recoveries on torch's CUDA build and NVIDIA's NCCL, without a GPU (downloads 0.8 GB)
+	$(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) tests/gpu/real_nccl
 
 kube-test: kube-install $(MEGATRON) $(VENV)/packages/engine ## Run the Helm chart on a local Kubernetes control plane (needs micromamba)
 	$(call path,$(MEGATRON)) $(PYTEST) tests/e2e/kubernetes
@@ -180,8 +192,13 @@ test-own-loop-recovery: $(STAMP)
 	$(PYTEST) $(OWN_LOOP_RECOVERY_TESTS)
 
 MEGATRON_RECOVERY_TESTS := $(addprefix tests/gpu/megatron_loop/,test_same_bits_as_stock.py test_guests_come_and_go.py)
+# Beside a CUDA build of torch, the emulator gets a CPU build. Should that download fail, the tests
+# run on stub GPUs, which need only PyPI.
+IS_CPU_BUILD := import sys, torch; sys.exit(bool(torch.version.cuda or torch.version.hip))
 test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine
-	$(call path,$(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS)
+	if $(BIN)/python -I -c '$(IS_CPU_BUILD)'; then $(call path,$(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS); \
+	elif make $(CPU_TORCH); then $(call path,$(CPU_TORCH) $(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS); \
+	else make setup-real-nccl && $(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS); fi
 
 # The suites of `make test-all` in .venv.
 
@@ -277,6 +294,9 @@ conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engi
 conda-emulator: conda-setup
 	$(CONDA)/bin/python -c 'from tests.emulator.build import built_library; built_library()'
 
+setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
+	$(call on-stubs,$(NEWEST_TORCH)) true
+
 # The stamp is written last, so that an interrupted installation is retried. One test needs
 # nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in every process.
 $(STAMP):
@@ -349,6 +369,18 @@ endef
 
 $(VENV)/packages/%: versions.mk $(STAMP)
 	$(install-add-on)
+
+define install-cuda-torch
+rm -rf $@ $@.part
+$(ADD) --no-deps --requirement $<
+mv $@.part $@
+endef
+
+$(CUDA_TORCH)-$(NEWEST_TORCH): $(STUB_PINS).txt | $(STAMP)
+	$(install-cuda-torch)
+
+$(OLDER_TORCHES:%=$(CUDA_TORCH)-%): $(CUDA_TORCH)-%: $(STUB_PINS)-%.txt | $(STAMP)
+	$(install-cuda-torch)
 
 $(CONDA)/packages/%: versions.mk constraints.txt $(CONDA_STAMP)
 	$(install-add-on)

@@ -2,9 +2,10 @@
 # about an hour on two cores, so split one that grows beyond that.
 
 MEGATRON_AREAS := recoveries guests shrinking state operations
-CHAOS_PARTS := $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run conformance combinations \
-	versions gpu-check kubernetes simulation properties own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
-.PHONY: $(CHAOS_PARTS)
+REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
+CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run conformance combinations \
+	versions gpu-check first-day kubernetes simulation properties own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
+.PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
 # Megatron's loop. These are patterns of the files in tests/gpu/megatron_loop.
 
@@ -36,6 +37,21 @@ chaos-conformance: $(STAMP) conda-setup
 
 chaos-combinations: $(STAMP) conda-setup
 	$(CONFORMANCE) -m chaos -k combination
+
+# torch's CUDA build and NVIDIA's NCCL on stub GPUs, with a part for each version of torch.
+
+FIRST_DAY := tests/gpu/real_nccl/test_first_day.py
+
+chaos-real-nccl:
+	@$(PYTHON) -m tests.suites $(REAL_NCCL_PARTS)
+
+$(REAL_NCCL_PARTS): chaos-real-nccl-%: $(CUDA_TORCH)-% $(MEGATRON) $(VENV)/packages/engine
+	$(call on-stubs,$*) $(PYTEST) -m 'chaos or not chaos' tests/gpu/real_nccl --ignore $(FIRST_DAY)
+
+# `everstep verify` and the GPU check, on both of torch's NCCL backends.
+chaos-first-day: setup-real-nccl $(CUDA_TORCH)-2.14
+	$(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) -m chaos $(FIRST_DAY)
+	$(call on-stubs,2.14) $(PYTEST) -m chaos $(FIRST_DAY)
 
 # Both loops.
 

@@ -26,6 +26,7 @@ collect_ignore = [
     "gpu/megatron_loop",
     "gpu/stock_megatron",
     "gpu/conformance",
+    "gpu/real_nccl",
 ]
 
 

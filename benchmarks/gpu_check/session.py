@@ -71,9 +71,11 @@ class Machine:
 
     def __str__(self) -> str:
         libraries = f"torch {self.torch}, megatron-core {self.megatron}"
+        nccl = ".".join(map(str, self.nccl))
+        if self.is_emulated and self.cards[0].startswith("Stub"):
+            return f"No real GPU: {len(self.cards)} stub GPUs; {libraries}, NCCL {nccl}"
         if self.is_emulated:
             return f"No real GPU: {len(self.cards)} GPUs and NCCL are emulated on CPUs; {libraries}"
-        nccl = ".".join(map(str, self.nccl))
         return f"{len(self.cards)} x {self.cards[0]}, {libraries}, NCCL {nccl}"
 
 
@@ -108,5 +110,5 @@ class Session:
 
 
 def is_emulated() -> bool:
-    """Return whether this process runs under ``python -m tests.emulator``."""
+    """Return whether this process runs under ``python -m tests.emulator``, or on stub GPUs."""
     return "EMULATED_GPUS" in os.environ

@@ -9,17 +9,17 @@ import signal
 import subprocess
 import sys
 
-from tests.emulator.build import CannotEmulate
+from tests.emulator.build import CannotEmulate, built_library
 from tests.emulator.environment import MOST_GPUS, EmulatorReported, emulated_gpus
 
-EXAMPLE = "example: python -m tests.emulator --gpus 2 -- torchrun --nproc-per-node 2 train.py"
+EXAMPLE = "example: %(prog)s --gpus 2 -- torchrun --nproc-per-node 2 train.py"
 
 
-def main():
+def main(package=__package__, description=__doc__, prepare=built_library):
     parser = argparse.ArgumentParser(
-        "python -m tests.emulator",
+        f"python -m {package}",
         usage="%(prog)s --gpus N [--transformer-engine] -- COMMAND ...",
-        description=__doc__,
+        description=description,
         epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -34,6 +34,7 @@ def main():
     if not 1 <= options.gpus <= MOST_GPUS:
         parser.error(f"--gpus is {options.gpus}, and must be between 1 and {MOST_GPUS}")
     try:
+        prepare()
         with emulated_gpus(options.gpus, transformer_engine=options.transformer_engine):
             return run(options.command)
     except CannotEmulate as error:

@@ -20,14 +20,20 @@ class CannotEmulate(RuntimeError):
     """This machine lacks something that the emulator needs. The message has the remedy."""
 
 
+def installed_torch():
+    """The directory of the torch on the path and the names of its version.py, without an import."""
+    torch = Path(importlib.util.find_spec("torch").origin).parent
+    return torch, runpy.run_path(str(torch / "version.py"))
+
+
 def built_library():
     """The path of the library, which is compiled now unless it is in the cache."""
-    torch = Path(importlib.util.find_spec("torch").origin).parent
-    build = runpy.run_path(str(torch / "version.py"))
+    torch, build = installed_torch()
     if build.get("cuda") or build.get("hip"):
         raise CannotEmulate(
             f"The GPU emulator needs a CPU build of torch, and {torch} is built for GPUs. "
-            "Remove .venv, and run `make setup TORCH=cpu` with access to download.pytorch.org."
+            "Run `make .venv/packages/cpu-torch` and put that directory on PYTHONPATH, or switch "
+            "the environment with `make setup TORCH=cpu`."
         )
     digest = hashlib.sha256(build["git_version"].encode())
     for source in sorted(SOURCES.iterdir()):
@@ -43,13 +49,18 @@ def built_library():
     return library
 
 
-def _compile(torch, library):
+def find_compiler():
     compiler = shlex.split(os.environ.get("CXX") or "g++")
     if not shutil.which(compiler[0]):
         raise CannotEmulate(
             f"The GPU emulator needs a C++20 compiler, and there is no {compiler[0]}. Install the "
             "package g++ (Debian, Ubuntu) or gcc-c++ (Fedora), or name a compiler in CXX."
         )
+    return compiler
+
+
+def _compile(torch, library):
+    compiler = find_compiler()
     print(f"Compiling the GPU emulator into {library}, in about a minute.", file=sys.stderr)
     unfinished = library.with_suffix(".part")
     # conda-forge keeps torch's headers in the prefix of the environment.

@@ -3,12 +3,14 @@
 import os
 import tempfile
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
 from unittest.mock import patch
 
 from tests.add_ons import add_on, how_to_install
 from tests.emulator import reports
-from tests.emulator.build import CannotEmulate, built_library
+from tests.emulator.build import CannotEmulate
+from tests.emulator.install import has_stubs
 
 GPUS = "EMULATED_GPUS"
 TRANSFORMER_ENGINE = "EMULATED_TRANSFORMER_ENGINE"
@@ -22,13 +24,18 @@ class EmulatorReported(AssertionError):
     """The emulator found a race, an early free, a second context or mismatched collectives."""
 
 
+def level():
+    """The module that provides GPUs: the emulator, except under `python -m tests.stub_gpus`."""
+    return import_module("tests.stub_gpus.level" if has_stubs() else "tests.emulator.level")
+
+
 def variables(gpus, *, transformer_engine=False):
     """What to add to the environment. Raises CannotEmulate if this machine lacks something."""
-    built_library()
+    own = level().variables()
     if transformer_engine and not (ENGINE / "transformer_engine").exists():
         raise CannotEmulate(f"Transformer Engine is not in {ENGINE}. {how_to_install('engine')}")
     path = [STARTUP, *[ENGINE] * transformer_engine, os.environ.get("PYTHONPATH")]
-    return {
+    return own | {
         GPUS: str(gpus),
         TRANSFORMER_ENGINE: "1" if transformer_engine else "",
         "PYTHONPATH": os.pathsep.join(map(str, filter(None, path))),

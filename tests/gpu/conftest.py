@@ -1,16 +1,13 @@
-import os
-
 import pytest
 
-from tests.emulator.build import CannotEmulate, built_library
+from tests.emulator.build import CannotEmulate
+from tests.emulator.environment import level
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _emulator():
-    """Without a compiler, or with a CUDA build of torch, these tests are skipped. CI fails."""
+def _gpus():
+    """These tests are never skipped, as a suite would then pass without Megatron's loop."""
     try:
-        built_library()
+        level().variables()
     except CannotEmulate as error:
-        if os.environ.get("CI"):
-            raise
-        pytest.skip(f"Megatron's loop and the CUDA code are not tested. {error}")
+        pytest.fail(f"Megatron's loop and the CUDA code cannot be tested. {error}", pytrace=False)

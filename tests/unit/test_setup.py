@@ -55,7 +55,8 @@ class Checkout:
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Checkout:
-    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/stub_gpus").mkdir(parents=True)
+    shutil.copy(ROOT / "tests/stub_gpus/requirements.txt", tmp_path / "tests/stub_gpus")
     for name in ("Makefile", "versions.mk", "tests/chaos.mk", "pyproject.toml", "constraints.txt"):
         shutil.copy(ROOT / name, tmp_path / name)
     for name in ("python3", "python3.12"):

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import psutil
 
+from tests.emulator.environment import level
 from tests.gpu.stock_megatron.rank import prepare
 from tests.gpu.stock_megatron.server import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, prctl
 
@@ -26,9 +27,9 @@ def serve(connection):
     """Answer each list of launches with their process ids, and then with their exit codes."""
     prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     prctl(PR_SET_CHILD_SUBREAPER, 1)
-    prepare()
-    import_module("tests.gpu.stock_megatron.before_fork")
-    import_module("tests.emulator.torch_python").forget_initialization()
+    with level().importing_before_fork():
+        prepare()
+        import_module("tests.gpu.stock_megatron.before_fork")
     import_module("torch.distributed.run")
     gc.freeze()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())

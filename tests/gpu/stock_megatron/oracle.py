@@ -18,7 +18,7 @@ from torch.distributed import TCPStore
 
 from tests.add_ons import add_on
 from tests.emulator import reports
-from tests.emulator.build import ROOT
+from tests.emulator.build import ROOT, installed_torch
 from tests.emulator.environment import MOST_GPUS, variables
 from tests.gpu.stock_megatron.rank import WITH_EVERSTEP
 from tests.gpu.stock_megatron.results import read_run
@@ -93,7 +93,7 @@ def rank_variables(transformer_engine, checkout=None):
     """The environment of a rank, whichever GPUs and packages the caller has in its own."""
     # These add-ons are the exception, as a whole suite runs with them or without them.
     on_path = {Path(each).resolve() for each in sys.path}
-    names = "megatron", "muon", "triton"
+    names = "megatron", "muon", "triton", installed_torch()[0].parent.name
     kept = [each for each in map(add_on, names) if each.resolve() in on_path]
     path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, *kept))))
     with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):

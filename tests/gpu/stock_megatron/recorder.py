@@ -13,7 +13,7 @@ import torch
 from megatron.training import training
 from megatron.training.training import unwrap_model
 
-from tests.emulator.trace import traced
+from tests.emulator.environment import level
 from tests.gpu.stock_megatron import bridge
 from tests.gpu.stock_megatron.results import NO_TRACES, Rank, Step
 
@@ -24,7 +24,7 @@ class Recorder:
     def __init__(self):
         self._logged, self._traces, self._weights, self._optimizer_state = {}, {}, {}, {}
         self._between, self._peak_bytes, self._flops = {}, 0, 0.0
-        self._traced = (lambda: nullcontext([])) if os.environ.get(NO_TRACES) else traced
+        self._traced = (lambda: nullcontext([])) if os.environ.get(NO_TRACES) else level().traced
         _wrap("train", self._train)
         _wrap("checkpoint_and_decide_exit", self._end_step)
         _wrap("train_step", self._train_step)

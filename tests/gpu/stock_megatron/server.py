@@ -15,6 +15,7 @@ from contextlib import suppress
 from importlib import import_module
 from multiprocessing.connection import Connection
 
+from tests.emulator.environment import level
 from tests.gpu.stock_megatron.rank import prepare, run_script
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -26,9 +27,9 @@ prctl = ctypes.CDLL(None).prctl
 def serve(connection):
     prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     prctl(PR_SET_CHILD_SUBREAPER, 1)
-    prepare()
-    import_module("tests.gpu.stock_megatron.before_fork")
-    import_module("tests.emulator.torch_python").forget_initialization()
+    with level().importing_before_fork():
+        prepare()
+        import_module("tests.gpu.stock_megatron.before_fork")
     gc.freeze()
     # A rank prints the stacks of its threads for this signal, and then dies of it.
     faulthandler.register(signal.SIGUSR1, chain=True)
