@@ -19,6 +19,9 @@ NCCL groups behave as follows in torch 2.13 (ProcessGroupNCCL.cpp):
   therefore created again.
 - Watchdog threads monitor a group's operations, and by default end the process when one fails. That
   includes aborted operations, and thus every recovery. `ENVIRONMENT` turns this off.
+
+From torch 2.16 on, `ProcessGroupNCCL` is a new implementation, *nccl2*. It connects when it is
+created, and raises plain RuntimeErrors.
 """
 
 from __future__ import annotations
@@ -109,7 +112,10 @@ def connect(
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timedelta(seconds=settings.operation_timeout_seconds)
     options.config.blocking = 0
-    group: Any = dist.ProcessGroupNCCL(store, rank, len(members), options)
+    backend: Any = dist.ProcessGroupNCCL
+    # Without a device, nccl2 would take the rank in this group as the number of its GPU.
+    is_nccl2 = backend is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None)
+    group = backend(store, rank, len(members), options, *([settings.device] if is_nccl2 else []))
     communicator = NcclCommunicator(group, members)
     try:
         # All members must take part in the first operation. Later batches may involve fewer.
@@ -125,7 +131,7 @@ def failed_allocation(error: BaseException | None) -> str | None:
     """Return NCCL's out-of-memory message from the chain of `error`, or None if there is none."""
     while error is not None:
         found = _ALLOCATION_FAILED.search(str(error))
-        if found and isinstance(error, dist.DistBackendError):
+        if found and (isinstance(error, dist.DistBackendError) or "NCCL Last Error" in str(error)):
             return found[0]
         error = error.__cause__ or error.__context__
     return None
