@@ -9,7 +9,7 @@ def break_connections(pid, seed=None):
     """Break all live communicators of a process, or the one that `seed` chooses.
 
     The process notices at its next launch or poll for errors. Communicators that it creates later
-    are healthy. Its peers get no error, and wait until they abort.
+    are healthy. Its peers get no error before it aborts.
     """
     unfinished = shared_folder() / f"break-{pid}.part"
     unfinished.write_text("" if seed is None else str(random.Random(seed).getrandbits(31)))

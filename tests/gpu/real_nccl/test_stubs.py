@@ -4,6 +4,7 @@ import ctypes
 import os
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,6 @@ from tests.stub_gpus import build
 from tests.stub_gpus.faults import break_connections
 
 POOLED_STREAMS = 32
-REMOTE_ERROR = 6
 
 
 def with_peer(folder, scenario):
@@ -47,14 +47,13 @@ def used_group():
     return group
 
 
-def handle_of(group):
-    return ctypes.c_void_p(group._get_backend(torch.device("cuda"))._comm_ptr())
-
-
-def error_of(handle):
-    error = ctypes.c_int()
-    ctypes.CDLL(None).ncclCommGetAsyncError(handle, ctypes.byref(error))
-    return error.value
+def launch_fails(group):
+    try:
+        dist.all_reduce(ones(), group=group, async_op=True)
+    except RuntimeError as error:
+        assert "remote process exited" in str(error)
+        return True
+    return False
 
 
 def copy_on_every_stream():
@@ -114,37 +113,32 @@ def test_a_callers_stream_and_an_aborted_groups_are_not_shared(tmp_path):
     call(with_peer, tmp_path, borrow_and_release_streams, gpus=2)
 
 
-def break_one_and_then_all(peer):
+def count_broken(seed, peer):
     dist.all_reduce(ones())
     groups = dist.group.WORLD, used_group()
     if not peer:
-        return
-    handles = [*map(handle_of, groups)]
-    break_connections(os.getpid(), seed=1)
-    assert sorted(map(error_of, handles)) == [0, REMOTE_ERROR]
-    break_connections(os.getpid())
-    for group in groups:
-        with pytest.raises(RuntimeError, match="remote process exited"):
-            dist.all_reduce(ones(), group=group)
+        return None
+    break_connections(os.getpid(), seed)
+    return sum(map(launch_fails, groups))
 
 
-def test_broken_connections_fail_the_next_launch(tmp_path):
-    call(with_peer, tmp_path, break_one_and_then_all, gpus=2)
+@pytest.mark.parametrize(("seed", "broken"), [(1, 1), (None, 2)])
+def test_broken_connections_fail_the_next_launch(tmp_path, seed, broken):
+    assert call(with_peer, tmp_path, partial(count_broken, seed), gpus=2) == broken
 
 
 def wait_for_a_zombie(peer):
     group = used_group()
-    if not peer:
-        return None
-    handle = handle_of(group)
-    os.kill(peer, signal.SIGKILL)
-    os.waitid(os.P_PID, peer, os.WEXITED | os.WNOWAIT)
-    dist.all_reduce(ones(), group=group)
-    return error_of(handle)
+    if peer:
+        torch.cuda.synchronize()
+        os.kill(peer, signal.SIGKILL)
+        os.waitid(os.P_PID, peer, os.WEXITED | os.WNOWAIT)
+        # The first kernel finds the peer dead.
+        assert launch_fails(group) or launch_fails(group)
 
 
 def test_a_zombie_peer_is_a_remote_error(tmp_path):
-    assert call(with_peer, tmp_path, wait_for_a_zombie, gpus=2) == REMOTE_ERROR
+    call(with_peer, tmp_path, wait_for_a_zombie, gpus=2)
 
 
 def abort_an_unanswered_collective(peer):

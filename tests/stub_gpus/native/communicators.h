@@ -18,9 +18,9 @@ struct Communicator {
   ncclComm_t handle;
   string path;  // The names of its files begin with this, in all of its ranks.
   int rank, size;
-  // A network reports a dead peer, whereas NVLink just waits. Sockets also report a peer's abort.
-  bool notices_aborts = is_set("NCCL_NET", "Socket") && is_set("NCCL_P2P_DISABLE", "1");
-  bool notices_deaths = notices_aborts || is_set("STUB_REMOTE_ERRORS", "1");
+  // A network reports a peer that has died or aborted, whereas NVLink just waits.
+  bool is_on_network = is_set("STUB_REMOTE_ERRORS", "1") ||
+                       (is_set("NCCL_NET", "Socket") && is_set("NCCL_P2P_DISABLE", "1"));
   std::atomic<bool> is_broken = false;
   int splits = 0;
   std::map<string, int> transfers;  // How many have begun on each link.
@@ -30,7 +30,7 @@ struct Communicator {
   string abort_file(int member) const { return path + "-abort" + to_string(member); }
 
   bool has_lost(int member) const {
-    return (notices_aborts && read_file(abort_file(member))) || (notices_deaths && is_dead(member));
+    return is_on_network && (read_file(abort_file(member)) || is_dead(member));
   }
 
   // A zombie has closed its sockets too.
