@@ -192,13 +192,13 @@ test-own-loop-recovery: $(STAMP)
 	$(PYTEST) $(OWN_LOOP_RECOVERY_TESTS)
 
 MEGATRON_RECOVERY_TESTS := $(addprefix tests/gpu/megatron_loop/,test_same_bits_as_stock.py test_guests_come_and_go.py)
-# Beside a CUDA build of torch, the emulator gets a CPU build. Should that download fail, the tests
-# run on stub GPUs, which need only PyPI.
-IS_CPU_BUILD := import sys, torch; sys.exit(bool(torch.version.cuda or torch.version.hip))
+# Beside a CUDA build of torch, the emulator gets a CPU build as an add-on.
+IS_FOR_GPUS := from torch import version; print(version.cuda or version.hip or "")
+EMULATORS_TORCH = $(if $(shell $(BIN)/python -I -c '$(IS_FOR_GPUS)'),$(CPU_TORCH))
 test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine
-	if $(BIN)/python -I -c '$(IS_CPU_BUILD)'; then $(call path,$(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS); \
-	elif make $(CPU_TORCH); then $(call path,$(CPU_TORCH) $(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS); \
-	else make setup-real-nccl && $(call on-stubs,$(NEWEST_TORCH)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS); fi
+	@$(if $(EMULATORS_TORCH),make $(CPU_TORCH),true) || { echo "The tests of Megatron's loop need a CPU build of torch." \
+		"Name an index that has one in CPU_INDEX, or run make test-real-nccl, which needs only PyPI."; exit 1; }
+	$(call path,$(EMULATORS_TORCH) $(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS)
 
 # The suites of `make test-all` in .venv.
 

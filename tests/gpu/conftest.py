@@ -10,4 +10,5 @@ def _gpus():
     try:
         level().variables()
     except CannotEmulate as error:
-        pytest.fail(f"Megatron's loop and the CUDA code cannot be tested. {error}", pytrace=False)
+        message = f"Megatron's loop and the CUDA code cannot be tested. {error}"
+        raise pytest.fail.Exception(message, pytrace=False) from None
