@@ -16,6 +16,8 @@ from everstep.health.hangs import Cause
 
 OVER_SOCKETS = {"NCCL_P2P_DISABLE": "1", "NCCL_SHM_DISABLE": "1", "NCCL_NET": "Socket"}
 """Only a network tells NCCL that a connection has broken."""
+NCCL_ERRORS = ("NCCL reported", "remote process exited", "NCCL operation failed")
+"""What everstep's poll, the next launch and a wait in nccl2 say. Any of them may come first."""
 
 
 def hung_kernel(session: Session) -> Iterator[Row]:
@@ -37,7 +39,8 @@ def nccl_error(session: Session) -> Iterator[Row]:
         return
     journal = _train(session, "connection", OVER_SOCKETS)
     first = next((it.detail for it in journal if isinstance(it, ConnectionLostEntry)), "")
-    yield promise("the error is seen before any timeout", first.startswith("NCCL reported"), first)
+    is_seen = any(sign in first for sign in NCCL_ERRORS)
+    yield promise("the error is seen before any timeout", is_seen, first.partition("\n")[0])
 
 
 def timeout(session: Session) -> Iterator[Row]:

@@ -5,6 +5,8 @@ Each rank appends a line of JSON to --records when it has started, and after eac
 writes no records.
 """
 
+import copyreg
+import io
 import json
 import os
 import signal
@@ -29,6 +31,17 @@ from torch import Tensor
 
 SPARE_AWAITED_IN = 10
 """By this iteration a step is committed, after which everstep warms its spares up."""
+
+
+def _pickle_as_zip(storage: torch.TypedStorage) -> tuple[Any, ...]:
+    """Megatron unpickles tensors with `weights_only`, for which torch 2.16 needs the zip format."""
+    file = io.BytesIO()
+    torch.save(storage, file)
+    return torch.storage._load_from_bytes, (file.getvalue(),)
+
+
+if torch.storage._load_from_bytes.__module__.startswith("megatron."):
+    copyreg.pickle(torch.TypedStorage, _pickle_as_zip)
 
 
 def _close_connections() -> None:

@@ -28,7 +28,8 @@ def run_module(folder, *words):
 @pytest.mark.chaos
 def test_verify_passes_every_recovery(tmp_path):
     flags = (
-        "--tensor-model-parallel-size 2 --hidden-dropout 0 --attention-dropout 0",
+        "--tensor-model-parallel-size 2 --global-batch-size 4",
+        "--hidden-dropout 0 --attention-dropout 0",
         "--train-iters 1000 --save saved --load saved --save-interval 100",
     )
     script = launchers.script_line(4, tmp_path / "records", launchers.TINY, *flags)
