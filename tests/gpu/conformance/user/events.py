@@ -16,10 +16,18 @@ from torch.distributed.checkpoint import filesystem
 def strike(iteration, _model):
     name = probe.ORDERS["events"].get(str(iteration))
     mark = probe.RECORD / (f"event-{iteration}" if _is_last_rank() else f"held-{probe.rank()}")
+    _await_deletions()
     # All ranks wait for a signal, or chance would decide which of them begin the iteration.
     if name and (_is_last_rank() or name in ("cancel", "cut_power")) and not mark.exists():
         mark.touch()
         globals()[name]()
+
+
+def _await_deletions():
+    """Otherwise chance would decide how much is left of a checkpoint that Megatron is deleting."""
+    for thread in threading.enumerate():
+        if "delete_checkpoint" in thread.name or "remove_iter_ckpts" in thread.name:
+            thread.join()
 
 
 def _is_last_rank():
