@@ -27,6 +27,7 @@ from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
     CommunicatorCounts,
+    ConnectionLost,
     FaultFired,
     GpuDraining,
     GuestsRefused,
@@ -65,6 +66,8 @@ class RankEnded:
 
     how: str = ""
     by_sigkill: bool = False
+    by_network: bool = False
+    """Whether torch aborted it, as it does for a coalesced collective on a broken connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,6 +193,9 @@ class Restarts:
                 effects = self._warm_up(event, now)
             case Tick():
                 effects = self._time_out(now) if now >= self.deadline else []
+            case RankEnded(how, by_network=True):
+                effects = self._report_network_error(how)
+                self._enter(Stage.ABSENT, now)
             case RankEnded(how):
                 effects = self._report_loss(f"it crashed: {how}", now)
                 self._enter(Stage.ABSENT, now)
@@ -356,6 +362,8 @@ class Restarts:
         """Return whether the worker must die with its rank, because staying did not kill that."""
         if (run := self._run) is None or self.stage is Stage.KILLED or run.got_sigterm:
             return False
+        if ended.by_network:
+            return False
         is_training = self.stage is Stage.RUNNING and not run.is_attempt
         return is_training or ended.by_sigkill or run.has_fault
 
@@ -383,6 +391,12 @@ class Restarts:
             return [InPlaceFailed(self._run.plan.generation, self._member, why)]
         self._why_new, self._was_gpu_busy = why, self._run.is_gpu_busy
         return []
+
+    def _report_network_error(self, how: str) -> list[Effect]:
+        if self._run is None or self.stage is Stage.KILLED:
+            return []
+        self._why_new, self._is_by_choice = "torch aborted it after a network error", True
+        return [ConnectionLost(self._run.plan.generation, self._member, how)]
 
     def _kill(self, now: float) -> list[Effect]:
         if self.stage in (Stage.ABSENT, Stage.KILLED):

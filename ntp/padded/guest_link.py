@@ -14,7 +14,6 @@ serving, so no cycle of waits can form. A guest also needs a buffer for only one
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import timedelta
 from itertools import accumulate, chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -107,11 +106,8 @@ def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
 class Link:
     """The NCCL communicator between a pipeline stage's full-TP and reduced-TP replicas."""
 
-    def __init__(self, store: dist.Store, rank: int, size: int) -> None:
-        options = dist.ProcessGroupNCCL.Options()
-        # The health monitor ends a wait that takes too long, and identifies the faulty rank.
-        options._timeout = timedelta(days=365)
-        self._group: Any = dist.ProcessGroupNCCL(store, rank, size, options)
+    def __init__(self, group: Any) -> None:
+        self._group = group
 
     def connect(self, peers: Iterable[int]) -> None:
         """Connect together with all other ranks. This one exchanges messages with `peers`."""
@@ -125,10 +121,6 @@ class Link:
     def post(self, sends: Sequence[Message] = (), receives: Sequence[Message] = ()) -> Any:
         """Start a batch of messages after the current stream's work, and return its Work."""
         return post_batch(self._group, sends, receives)
-
-    def abort(self) -> None:
-        """Free the communicator without waiting for the other ranks."""
-        self._group.abort()
 
 
 class AllAtOnce:

@@ -6,8 +6,8 @@ the failure, lets the workers use the processes that did.
 Until such a plan commits a step, any error, hang or lost connection may come from a kept process.
 The failure policy then bans recovery in place for some recoveries, as it does if no rank manages to
 stay. A rank that is stuck while it leaves is replaced alone, but waiting for it is slower than a
-restart, so the policy hears of that too. A rank that only avoids the user's cleanup code has not
-failed.
+restart, so the policy hears of that too. A rank that only avoids the user's cleanup code, or a
+known fault of torch or NCCL, has not failed.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class Quiesced(msgspec.Struct, frozen=True, tag="Quiesced", array_like=True):
     is_gpu_busy: bool = False
     """Whether that late rank had reported kernels on its GPU, and never their end."""
     is_by_choice: bool = False
-    """Whether the rank gave up its process only to avoid the user's cleanup code."""
+    """Whether that was to be expected (see `Left`), and so is no failure of recovery in place."""
 
 
 class PhaseDone(msgspec.Struct, frozen=True, tag="PhaseDone", array_like=True):
@@ -311,7 +311,8 @@ class Left(msgspec.Struct, frozen=True, tag="Left", array_like=True):
 
     why_not: str = ""
     is_by_choice: bool = False
-    """Whether nothing went wrong, but leaving would have run the user's cleanup code."""
+    """Whether nothing went wrong, but leaving would have run the user's cleanup code, or torch or
+    NCCL is known not to survive what has happened."""
 
 
 class HandlesSigterm(msgspec.Struct, frozen=True, tag="HandlesSigterm", array_like=True):

@@ -50,6 +50,9 @@ class Group(dist.ProcessGroup):
     def _set_sequence_number_for_group(self):
         pass
 
+    def _wait_for_pending_works(self):
+        pass
+
     def _start_coalescing(self, device):
         self._backend._start_coalescing()
 

@@ -8,11 +8,9 @@ import traceback
 import torch.distributed as dist
 
 from everstep.elastic.snapshots import client
+from everstep.health.network_errors import is_network_error
 
 MOST_ERROR_CHARACTERS = 2000
-_GLOO_CONNECTION_ERROR = re.compile(
-    "gloo.*(Connection (closed|reset|refused)|Timed out|Broken pipe)", re.DOTALL
-)
 _NCCL_SETUP_ERROR = re.compile("ncclInvalid(Usage|Argument)|no socket interface found")
 
 
@@ -75,10 +73,9 @@ def is_lost_peer(error: BaseException | None) -> bool:
     script opened itself.
     """
     while error is not None:
-        if isinstance(error, dist.DistError):
+        is_of_network = isinstance(error, RuntimeError) and is_network_error(str(error))
+        if is_of_network or isinstance(error, dist.DistError):
             return not _NCCL_SETUP_ERROR.search(str(error))
-        if isinstance(error, RuntimeError) and _GLOO_CONNECTION_ERROR.search(str(error)):
-            return True
         if isinstance(error, client.SnapshotLost | ConnectionError) and _is_from_snapshot_client(
             error
         ):

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from functools import cache
 
 import torch
 from torch import Tensor
 
 POLL_SECONDS = 0.002
+COPY_PRIORITY = -2
+"""torch has a pool of 32 streams for each priority, and neither NCCL nor Megatron takes from this
+one. The priority itself has no effect on copies to the host."""
 
 _streams: dict[object, torch.cuda.Stream] = {}
 
@@ -40,6 +44,12 @@ class HostCopies:
         if self._copies:
             wait_for(self._done)
         return self._copies
+
+
+@cache
+def stream_for(purpose: str) -> torch.cuda.Stream:
+    """Return this process's stream for one kind of copies, which it keeps through recoveries."""
+    return torch.cuda.Stream(priority=COPY_PRIORITY)
 
 
 def current_stream() -> torch.cuda.Stream:

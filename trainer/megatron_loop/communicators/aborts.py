@@ -5,13 +5,16 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+import torch
+
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 
 
 class Aborts:
-    """Aborts that are under way. Any thread may start one."""
+    """Aborts that are under way. Any thread may start one. `gpu` returns the GPU's index."""
 
-    def __init__(self) -> None:
+    def __init__(self, gpu: Callable[[], int]) -> None:
+        self._gpu = gpu
         self._threads: dict[object, threading.Thread] = {}
         self._starting, self._failure = threading.Lock(), ""
 
@@ -34,6 +37,9 @@ class Aborts:
 
     def _run(self, abort: Callable[[], None]) -> None:
         try:
+            if torch.cuda.is_initialized():
+                # A new thread starts on GPU 0, where NCCL would create a CUDA context.
+                torch.cuda.set_device(self._gpu())
             abort()
         except Exception as error:
             self._failure = describe(error).splitlines()[0]

@@ -1,4 +1,4 @@
-"""All that this package needs of torch's private names, and its patches of them.
+"""What this package needs of torch's process groups, and its patches of them.
 
 The groups and backends remain torch's own. Their Python methods are wrapped, because hooks of
 process groups exist only since torch 2.14, and see neither a batch nor its end.
@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol
@@ -33,17 +32,19 @@ SAME_SIZE: Final = frozenset(
 _METHODS: Final = (
     *(START_BATCH, END_BATCH, SHUTDOWN, *MESSAGES, *ALL_TO_ALL, *SAME_SIZE),
     *("allgather", "allgather_coalesced", "alltoall", "barrier", "gather", "gather_single"),
-    *("reduce_scatter", "scatter"),
+    *("gather_into_tensor", "reduce_scatter", "scatter"),
 )
 _PARAMETERS: Final = ("group_size", "group_rank", "global_ranks_in_group", "backend", "store")
 _OPTIONAL_PARAMETERS: Final = ("device_id", "group_desc")
-_SWITCHED_OFF: Final = (
-    "ASYNC_ERROR_HANDLING",
-    "BLOCKING_WAIT",
-    "DESYNC_DEBUG",
-    "ENABLE_MONITORING",
-    "RETHROW_CUDA_ERRORS",
-)
+_ENVIRONMENT: Final = {
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_BLOCKING_WAIT": "0",
+    "TORCH_NCCL_DESYNC_DEBUG": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
+    # This wait keeps a process alive for its dump, which another thread writes in any case.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
+}
 """`ntp.uneven.comm.nccl` explains each. A script may create groups before `Watch` sets some of
 them."""
 _MARK: Final = "_everstep_intercepts"
@@ -74,7 +75,7 @@ def what_torch_lacks() -> str:
     methods = {"ProcessGroup": ["abort", SHUTDOWN, START_BATCH, END_BATCH]}
     # A login node's torch may have no NCCL.
     if dist.is_nccl_available():
-        methods["ProcessGroupNCCL"] = ["_get_sequence_number_for_group", "_set_default_timeout"]
+        methods["ProcessGroupNCCL"] = ["_get_sequence_number_for_group"]
     for kind, names in methods.items():
         missing += [f"{kind}.{name}" for name in names if not hasattr(getattr(dist, kind), name)]
     if missing:
@@ -115,50 +116,16 @@ class _Intercepted:
         return partial(interceptor.launch, group, self.name, self.method)
 
 
-@contextmanager
-def nccl_backends_from(make: Callable[..., Any]) -> Iterator[None]:
-    """Let torch call `make(ProcessGroupNCCL, store, rank, size, options)` for a new backend.
-
-    A group ignores a second backend, and before torch 2.14 NCCL's has no factory to replace.
-    """
-    native = _torch.ProcessGroupNCCL
-
-    class Factory:
-        Options = native.Options
-
-        def __call__(self, *given: Any) -> Any:
-            return make(native, *given)
-
-        def __instancecheck__(self, backend: object) -> bool:
-            return isinstance(backend, native)
-
-    _torch.ProcessGroupNCCL = Factory()
-    try:
-        yield
-    finally:
-        _torch.ProcessGroupNCCL = native
-
-
-def settings_of(options: Any) -> str:
-    """Return those of a backend's options that are fixed once it has connected."""
-    values = {name: getattr(options.config, name) for name in dir(options.config) if name[0] != "_"}
-    # torch writes `blocking` into options that it has used.
-    values.pop("blocking", None)
-    plain = {name: value for name, value in values.items() if isinstance(value, int | str)}
-    return repr((options.is_high_priority_stream, plain))
-
-
 def set_environment() -> None:
     """Keep torch's watchdog from ending the process, or delaying it, after an abort.
 
     None of these variables reaches NCCL itself, so a step is as fast as without them.
     """
-    for name in _SWITCHED_OFF:
+    os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
+    for name, value in _ENVIRONMENT.items():
         # Threads of other groups read the environment, so it is written only if it must change.
-        if os.environ.get(name := f"TORCH_NCCL_{name}") != "0":
-            os.environ[name] = "0"
-    if os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0") == "0":
-        os.environ.setdefault("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "1")
+        if os.environ.get(name) != value:
+            os.environ[name] = value
 
 
 def run_barriers_on(gpu: Callable[[], int]) -> None:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
-from weakref import ref
 
 import torch
 import torch.distributed as dist
@@ -14,7 +12,8 @@ from torch import Tensor
 
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import c10d, status
+from everstep.trainer.megatron_loop.communicators import backends, c10d, status
+from everstep.trainer.megatron_loop.communicators.streams import Streams
 from everstep.trainer.megatron_loop.communicators.tally import Tally, digest
 
 Channel = tuple[int, ...]
@@ -67,28 +66,35 @@ class _Relay(dist.Store):
 
 
 class Communicator:
-    """A backend of the class `native`, and what this process has launched in it."""
+    """A new backend for `request`, and what this process has launched in it."""
 
     def __init__(
-        self, key: Key, generation: int, native: Callable[..., Any], rank: int, options: Any
+        self, key: Key, generation: int, request: backends.Request, streams: Streams
     ) -> None:
-        self.key, self.generation, self.rank, self.size = key, generation, rank, len(key.members)
+        self.key, self.generation = key, generation
+        self.rank, self.size = request.rank, len(key.members)
         self.identity = digest(generation, key)
         """The same for all members. A new process of the same worker has none of the old ones."""
-        self.settings, self.purpose = c10d.settings_of(options), ""
+        self.settings, self.is_nccl2, self.purpose = request.settings, request.is_nccl2, ""
         self.channels: set[Channel] = set()
         self.is_in_doubt = False
         """Whether a launch has failed or is stuck, so that the tally may be wrong."""
-        self._tally, self._store = Tally(rank, self.size), _Relay()
-        self.works: set[ref[Any]] = set()
-        """The collectives that the script holds. A WeakSet would run Python twice more for each."""
-        self._held_works: list[Any] = []
-        self.backend = native(self._store, rank, self.size, options)
+        self._streams, self._has_high_priority = streams, request.has_high_priority
+        self._tally, self._store = Tally(self.rank, self.size), _Relay()
+        self._store.target = request.store
+        self.backend: Any = None
+        try:
+            if request.is_eager:
+                self._meet(WHOLE)
+            self.backend = request.create(self._store)
+        except BaseException:
+            streams.release(self)
+            raise
 
-    def serve(self, purpose: str, store: dist.Store, timeout: timedelta) -> None:
+    def serve(self, purpose: str, request: backends.Request) -> None:
         """Become the backend of a new process group."""
-        self.purpose, self._store.target = purpose, store
-        self.backend._set_default_timeout(timeout)
+        self.purpose, self._store.target = purpose, request.store
+        backends.set_timeout(self.backend, request.options._timeout)
 
     @property
     def connected(self) -> set[Channel]:
@@ -101,6 +107,11 @@ class Communicator:
         if self.is_in_doubt or status.has_failed(self.backend):
             return digest("in doubt")
         return self._tally.share(self._collectives)
+
+    @property
+    def can_abort_kernels(self) -> bool:
+        """Whether an abort returns even if the kernels of all channels wait for their peers."""
+        return not backends.ABORTS_IN_TURN or len({*map(frozenset, self.connected)}) <= 1
 
     def count(self, name: str, given: tuple[Any, ...], *, is_batched: bool) -> None:
         """Count a call of the process group's method `name`, which is about to run."""
@@ -115,16 +126,17 @@ class Communicator:
                 return
             pair = (self.rank, int(given[1])) if name == "send" else (int(given[1]), self.rank)
             tally.add_message(*pair, _bytes(given[0]))
-            channel = WHOLE if is_batched else pair
+            channel = WHOLE if is_batched or self.is_nccl2 else pair
         if channel not in self.channels:
             self._meet(channel)
 
-    def connect(self, group: Any, channels: Iterable[Channel]) -> None:
+    def connect(self, group: Any, channels: set[Channel]) -> None:
         """Connect `channels` now. In a step, each pipeline stage would wait for the one before.
 
         NCCL discards an empty collective, and allocates no buffers for it.
         `eager_connect_single_device` would make torch serialize the group's messages.
         """
+        channels = channels - self.channels
         # All members follow one order, in which neighbors in a pipeline pair up at the same time.
         for channel in sorted(channels, key=lambda it: (len(it), min(it, default=0) % 2, it)):
             if channel == WHOLE:
@@ -136,24 +148,44 @@ class Communicator:
                 continue
             work.wait()
 
-    def hold_works(self) -> None:
-        """Remember the collectives for which the script has yet to wait."""
-        # The training thread may be adding one.
-        self._held_works += [it for weak in self.works.copy() if (it := weak())]
+    def free_tensors(self, group: Any) -> None:
+        """Make the backend of `group` let go of the script's tensors, once the GPU is idle.
 
-    def release(self) -> None:
-        """Let go of the process group's store and of the script's tensors.
-
-        Until somebody waits for a collective, the backend keeps its tensors, such as all gradients.
+        It keeps those of a collective that nobody has waited for, such as all gradients, until its
+        next operation. An empty one needs no peer, and also shows an error that was still unknown.
         """
+        if WHOLE not in self.connected:
+            return
+        try:
+            if not self.is_nccl2:
+                group._wait_for_pending_works()
+            self.backend.allreduce([torch.empty(0, device="cuda")], dist.AllreduceOptions()).wait()
+        except RuntimeError:
+            self.is_in_doubt = True
+
+    def release_store(self) -> None:
+        """Let go of the process group's store."""
         self._store.target = None
-        while self._held_works:
+
+    def abort(self) -> None:
+        """End the backend's kernels and free it, without the other members."""
+        backends.end_kernels(self.backend)
+        self.backend.abort()
+        self.release_streams()
+
+    def close(self) -> None:
+        """Finish an abort in the training thread. nccl2 would otherwise warn of a leak."""
+        if self.is_nccl2:
             with suppress(RuntimeError):
-                self._held_works.pop().wait()
+                self.backend.shutdown()
+
+    def release_streams(self) -> None:
+        """Let other communicators have this one's CUDA streams."""
+        self._streams.release(self)
 
     @property
     def _collectives(self) -> int:
-        return int(self.backend._get_sequence_number_for_group())
+        return int(self.backend._get_sequence_number_for_group()) if self.backend else 0
 
     def _meet(self, channel: Channel) -> None:
         """Wait until all who connect `channel` are here, since no abort ends a wait in NCCL's init.
@@ -162,11 +194,14 @@ class Communicator:
         """
         ranks = sorted(set(channel))
         expected, name = len(ranks) or self.size, f"everstep/{ranks}"
-        if expected > 1 and channel[::-1] not in self.connected:
+        is_new = channel[::-1] not in self.connected
+        if is_new and expected > 1:
             if self._store.add(name, 1) == expected:
                 self._store.set(f"{name}/met", b"1")
             else:
                 self._store.wait([f"{name}/met"], FOREVER)
+        if is_new:
+            self._streams.claim_next(self, has_high_priority=self._has_high_priority)
         self.channels.add(channel)
 
 

@@ -6,20 +6,23 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
-from weakref import ref
+from typing import Any, Final, TypeVar
 
 import torch
 
+from everstep.health.network_errors import OF_NCCL
 from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.communicators.c10d import (
     END_BATCH,
-    MESSAGES,
+    SAME_SIZE,
     SHUTDOWN,
     START_BATCH,
 )
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
+
+T = TypeVar("T")
+_CREATE: Final = "create"
 
 
 class _OpenBatches(threading.local):
@@ -33,14 +36,13 @@ class Gate:
     def __init__(self, communicators: dict[Any, Communicator]) -> None:
         self.is_closed, self._communicators = False, communicators
         self._inside: list[Communicator | None] = []
-        """An entry for each launch that is under way, and for each open batch."""
+        """An entry for each launch that is under way, and for each open batch. None stands for a
+        group without a `Communicator`, or for the creation of a group."""
         self._batches, self._left = _OpenBatches(), threading.Condition()
-        self._has_batch_failed = False
-
-    @property
-    def is_clear(self) -> bool:
-        """Whether all launches and batches have ended. torch miscounts a batch whose end raises."""
-        return not self._inside and not self._has_batch_failed
+        self._may_abort_launches = False
+        self.has_open_group = False
+        """Whether torch may have raised between `ncclGroupStart` and `ncclGroupEnd`. NCCL would
+        then fail or swallow that thread's operations in any communicator."""
 
     def launch(
         self, group: Any, name: str, method: Callable[..., Any], /, *given: Any, **named: Any
@@ -60,17 +62,16 @@ class Gate:
                 batches.append(group)
                 return self._inside.append(communicator)
             if name == END_BATCH:
-                work = self._end_batch(group, communicator, partial(method, group, *given, **named))
-            else:
-                if communicator is not None:
-                    communicator.count(name, given, is_batched=bool(batches))
-                work = method(group, *given, **named)
-            if work is not None and communicator is not None and name not in MESSAGES:
-                communicator.works.add(ref(work, communicator.works.discard))
-            return work
-        except BaseException:
+                return self._end_batch(group, communicator, partial(method, group, *given, **named))
+            if communicator is not None:
+                communicator.count(name, given, is_batched=bool(batches))
+            return method(group, *given, **named)
+        except BaseException as error:
             if communicator is not None:
                 communicator.is_in_doubt = True
+            # nccl2 ends its groups whatever happens.
+            if communicator is None or not communicator.is_nccl2:
+                self.has_open_group |= _may_leave_group_open(name, error)
             if group in batches:
                 with suppress(RuntimeError):
                     group._end_coalescing(torch.device("cuda"))
@@ -78,18 +79,37 @@ class Gate:
         finally:
             self._leave(communicator)
 
-    def wait_for_launches(self, seconds: float) -> None:
-        """Wait for the launches that got through, and doubt the communicators of stuck ones."""
+    def create(self, make: Callable[[], T]) -> T:
+        """Create a group, which may wait for other ranks like a launch, or raise Interrupted."""
+        made: T = self.launch(None, _CREATE, lambda _: make())
+        return made
+
+    def wait_for_launches(self, seconds: float) -> bool:
+        """Return whether all launches end in time, and doubt the communicators of stuck ones."""
         with self._left:
-            self._left.wait_for(lambda: not self._inside, seconds)
+            is_clear = self._left.wait_for(lambda: not self._inside, seconds)
         for communicator in filter(None, self._inside.copy()):
             communicator.is_in_doubt = True
+        return is_clear
+
+    def wait_until_unused(self, communicator: Communicator | None) -> None:
+        """Wait until an abort would not free a communicator under a thread that is using it."""
+        users = {communicator, None}
+        with self._left:
+            self._left.wait_for(lambda: self._may_abort_launches or users.isdisjoint(self._inside))
+
+    def allow_aborting_launches(self) -> None:
+        """End the waits in `wait_until_unused`."""
+        with self._left:
+            self._may_abort_launches = True
+            self._left.notify_all()
 
     def _shut_down(self, group: Any, method: Callable[[Any], None]) -> None:
         # Once the gate is closed, a shutdown would end a kept backend, or wait for a lost rank.
         if not self.is_closed:
             method(group)
-            self._communicators.pop(group, None)
+            if communicator := self._communicators.pop(group, None):
+                communicator.release_streams()
 
     def _end_batch(
         self, group: Any, communicator: Communicator | None, run: Callable[[], Any]
@@ -99,14 +119,18 @@ class Gate:
             return None
         self._batches.groups.remove(group)
         self._leave(communicator)
-        try:
-            return run()
-        except BaseException:
-            self._has_batch_failed = True
-            raise
+        return run()
 
     def _leave(self, communicator: Communicator | None) -> None:
         self._inside.remove(communicator)
         if self.is_closed:
             with self._left:
                 self._left.notify_all()
+
+
+def _may_leave_group_open(name: str, error: BaseException) -> bool:
+    if name == END_BATCH:
+        return True
+    # The others are a single call of NCCL, or have a guard that ends their group.
+    has_group = name != _CREATE and name != "barrier" and name not in SAME_SIZE
+    return has_group and bool(OF_NCCL.search(str(error)))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import threading
 from collections import Counter
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Sequence
+from functools import cached_property, partial
 from typing import Any, Final
 
 import torch.distributed as dist
@@ -15,16 +15,15 @@ from everstep.elastic.protocol.messages import CommunicatorCounts
 from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.assignment import Assignment
-from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import agreement, c10d
+from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator, Key
 from everstep.trainer.megatron_loop.communicators.connections import Connections
 from everstep.trainer.megatron_loop.communicators.gate import Gate
 from everstep.trainer.megatron_loop.communicators.pool import Pool
+from everstep.trainer.megatron_loop.communicators.private_group import PrivateGroup
 
 NEW_MEMBER: Final = "some communicators have a new member"
 
@@ -37,7 +36,8 @@ class Groups:
         self.communicators: dict[Any, Communicator] = {}
         self.gate, self.connections = Gate(self.communicators), Connections()
         self.launch = self.gate.launch
-        self.other_aborts: list[Callable[[], None]] = []
+        self.private: set[Communicator] = set()
+        """Those of the communicators that serve a `PrivateGroup`, which are never kept."""
         self.why_cannot_stay, self.has_reached_steps = c10d.what_torch_lacks(), False
         self._why_none_are_kept, self._registering = "", threading.Lock()
         self._agreed: agreement.Inventory | None = None
@@ -45,24 +45,26 @@ class Groups:
 
     def create(self, call: Call) -> Any:
         """Create a process group. torch calls this on all ranks, even for the groups of others."""
-        if self.gate.is_closed:
-            unwinding.leave(Interrupted())
-        arguments = call.arguments
-        if not (ranks := arguments["global_ranks_in_group"]):
-            self._enter_world(arguments)
-            ranks = range(arguments["group_size"])
-        elif arguments["group_rank"] is None:
-            return call()
-        c10d.set_environment()
-        if arguments["backend"] != "nccl":
-            with self.connections.of_gloo():
-                created = call()
-        elif self._why_none_are_kept or arguments.get("device_id") or not dist.is_nccl_available():
-            created = call()
-        else:
-            return self._create_on_nccl(call, tuple(map(int, ranks)))
-        c10d.intercept_launches(type(created[0]))
-        return created
+        group, store = self.gate.create(partial(self._create, call))
+        if isinstance(group, dist.ProcessGroup):
+            c10d.intercept_launches(type(group))
+        communicator, generation = self.communicators.get(group), self._assignment.plan.generation
+        if self._agreed and communicator and communicator.generation == generation:
+            channels = self._agreed.channels(communicator.purpose, communicator.size)
+            communicator.connect(group, channels if communicator.size > 1 else set())
+        return group, store
+
+    def create_private(self, key: Key, request: backends.Request) -> PrivateGroup:
+        """Create a group that torch does not know, whose members may be of several worlds."""
+
+        def make() -> PrivateGroup:
+            communicator = self._pool.take(key, self._assignment.plan.generation, request)
+            self.private.add(communicator)
+            group = PrivateGroup(communicator.backend, self.launch)
+            self.communicators[group] = communicator
+            return group
+
+        return self.gate.create(make)
 
     def others(self) -> list[Any]:
         """Return the process groups that have no `Communicator`."""
@@ -77,12 +79,25 @@ class Groups:
     def counts(self) -> CommunicatorCounts:
         """Count the connected communicators of which this rank is the first of several members."""
         own = [it for it in self.communicators.values() if it.rank == 0 and it.size > 1]
-        own = [it for it in own if it.connected]
+        own = [it for it in own if it.connected and it not in self.private]
         new = [it for it in own if it.generation == self._assignment.plan.generation]
         reasons = [self._pool.why_gone.get(it.key, NEW_MEMBER) for it in new]
         # Some other rank will give the usual reason.
         why = min(reasons, key=NEW_MEMBER.__eq__, default=self._why_none_are_kept)
         return CommunicatorCounts(len(own) - len(new), len(new), why)
+
+    def _create(self, call: Call) -> Any:
+        arguments = call.arguments
+        if not (ranks := arguments["global_ranks_in_group"]):
+            self._enter_world(arguments)
+            ranks = range(arguments["group_size"])
+        c10d.set_environment()
+        if not (self._why_none_are_kept or backends.why_not_kept(arguments)):
+            return self._create_on_nccl(call, ranks)
+        if arguments["group_rank"] is None or arguments["backend"] == "nccl":
+            return call()
+        with self.connections.of_gloo():
+            return call()
 
     def _enter_world(self, arguments: dict[str, Any]) -> None:
         """Agree with all ranks on what is kept, as the script creates the default group."""
@@ -93,10 +108,8 @@ class Groups:
             self.why_cannot_stay = "the script does not use torchrun's RANK and WORLD_SIZE"
         if size != len(self._world):
             self._why_none_are_kept = self.why_cannot_stay
-        elif arguments.get("device_id"):
-            self._why_none_are_kept = "with device_id, torch splits each group from the world"
-        elif arguments["backend"] != "nccl":
-            self._why_none_are_kept = 'the backend of the default group is not "nccl"'
+        elif why := backends.why_not_kept(arguments):
+            self._why_none_are_kept = why
         if self._agreed is not None:
             return
         if self._why_none_are_kept or not assignment.snapshots.in_place:
@@ -112,33 +125,36 @@ class Groups:
         broken = [key for key, it in pool.idle.items() if it.identity in agreed.shares]
         pool.evict(broken, "some communicators were not kept by all of their members")
 
-    def _create_on_nccl(self, call: Call, ranks: tuple[int, ...]) -> Any:
-        description, pool = str(call.arguments.get("group_desc")), self._pool
+    def _create_on_nccl(self, call: Call, ranks: Sequence[int]) -> Any:
+        description, made = str(call.arguments.get("group_desc")), list[Communicator]()
+
+        def provide(request: backends.Request) -> Any:
+            made.append(self._communicator_for(request, description, tuple(map(int, ranks))))
+            return made[0].backend
+
+        # A split needs all ranks of the world, but only a group's members know if they kept it.
+        may_split = not self._assignment.snapshots.in_place
+        with (
+            self._registering,
+            backends.provided_by(provide, call.arguments["backend"], may_split=may_split),
+        ):
+            group, store = call()
+            # torch asks for none if this rank is no member, or if a group has the same tag.
+            self.communicators.update((group, it) for it in made)
+        return group, store
+
+    def _communicator_for(
+        self, request: backends.Request, description: str, ranks: tuple[int, ...]
+    ) -> Communicator:
         members = tuple(self._world[rank][1] for rank in ranks)
         key = Key(description, members, self._created[description, ranks])
         self._created[description, ranks] += 1
         # Groups with one purpose are used alike, in any replica and any plan.
         first = self._world[ranks[0]][0]
         purpose = f"{description} {key.number} from stage {first.stage}, slot {first.slot}"
-        generation, made = self._assignment.plan.generation, list[Communicator]()
-
-        def backend(native: Any, store: dist.Store, rank: int, _size: int, options: Any) -> Any:
-            if key in pool.idle and pool.idle[key].settings != c10d.settings_of(options):
-                pool.evict([key], "some communicators have other options")
-            kept = pool.idle.pop(key, None)
-            made.append(kept or Communicator(key, generation, native, rank, options))
-            made[0].serve(purpose, store, options._timeout)
-            return made[0].backend
-
-        with self._registering, c10d.nccl_backends_from(backend):
-            group, store = call()
-            # torch makes none if it finds a group with the same tag, or uses torchcomms.
-            self.communicators.update((group, it) for it in made)
-        c10d.intercept_launches(type(group))
-        for communicator in made:
-            if self._agreed and communicator.generation == generation and len(ranks) > 1:
-                communicator.connect(group, self._agreed.channels(purpose, len(ranks)))
-        return group, store
+        communicator = self._pool.take(key, self._assignment.plan.generation, request)
+        communicator.serve(purpose, request)
+        return communicator
 
     @cached_property
     def _world(self) -> list[tuple[Coordinate, Member]]:

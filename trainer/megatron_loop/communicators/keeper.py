@@ -10,12 +10,17 @@ Outside of `begin` and `settle`, torch behaves as if this package did not exist.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NoReturn
+
+import torch.distributed as dist
 
 from everstep.elastic.protocol.messages import CommunicatorCounts, Quiesce
+from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.base.assignment import Assignment
-from everstep.trainer.megatron_loop.communicators import c10d
+from everstep.trainer.megatron_loop.base.variables import FOREVER
+from everstep.trainer.megatron_loop.communicators import backends, c10d, status
+from everstep.trainer.megatron_loop.communicators.communicator import Key
 from everstep.trainer.megatron_loop.communicators.groups import Groups
 from everstep.trainer.megatron_loop.communicators.pool import Pool
 from everstep.trainer.megatron_loop.communicators.teardown import Teardown
@@ -25,19 +30,32 @@ _groups: Groups | None = None
 _teardown: Teardown | None = None
 
 
-def begin(assignment: Assignment) -> None:
-    """Take charge of the process groups that the script is about to create. This never waits."""
+def begin(
+    assignment: Assignment, gpu: Callable[[], int], give_up: Callable[[str], NoReturn]
+) -> None:
+    """Take charge of the process groups that the script is about to create. This never waits.
+
+    `gpu` returns the index of the rank's GPU. Where torch or NCCL would not survive a recovery,
+    some thread calls `give_up` with the reason, and the process must be replaced.
+    """
     global _groups, _teardown
     _groups = Groups(assignment, _POOL)
-    _teardown = Teardown(assignment, _groups, _POOL)
+    _teardown = Teardown(assignment, _groups, _POOL, gpu, give_up)
     if not _groups.why_cannot_stay:
         c10d.intercept(_groups)
 
 
-def abort_at_end(abort: Callable[[], None]) -> None:
-    """Have a communicator that belongs to no process group aborted together with the others."""
-    if _groups:
-        _groups.other_aborts.append(abort)
+def private_group(name: str, store: dist.Store, rank: int, members: Sequence[Member]) -> Any:
+    """Return an NCCL backend outside of the script's world, which ends when the rank stops."""
+    # The health monitor ends a wait that takes too long, and identifies the faulty rank.
+    request = backends.without_group(store, rank, len(members), FOREVER)
+    if _groups is None:
+        group = backend = request.create(store)
+    else:
+        group = _groups.create_private(Key(name, tuple(members), 0), request)
+        backend = _groups.communicators[group].backend
+    status.private_backends[name] = backend
+    return group
 
 
 def disconnect_at_end(address: str) -> None:
@@ -78,4 +96,5 @@ def settle() -> None:
     if _teardown:
         _teardown.settle()
         c10d.intercept(None)
+        status.private_backends.clear()
         _groups = _teardown = None

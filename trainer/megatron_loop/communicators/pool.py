@@ -4,15 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Final
 
+import torch
 from msgspec.structs import replace
 
 from everstep.trainer.megatron_loop.communicators.aborts import Aborts
 from everstep.trainer.megatron_loop.communicators.agreement import Inventory
+from everstep.trainer.megatron_loop.communicators.backends import Request
 from everstep.trainer.megatron_loop.communicators.communicator import (
     Communicator,
     Key,
 )
+from everstep.trainer.megatron_loop.communicators.streams import Streams
+
+UNNAMED: Final = "None"
+"""The description of a group whose creator gave it none."""
 
 
 @dataclass
@@ -23,6 +30,19 @@ class Pool:
     """The communicators that serve no process group, and have no kernel left to run."""
     _uses: Inventory = field(default_factory=Inventory)
     why_gone: dict[Key, str] = field(default_factory=dict)
+    streams: Streams = field(default_factory=Streams)
+
+    def take(self, key: Key, generation: int, request: Request) -> Communicator:
+        """Return the kept communicator for `request`, or else a new one."""
+        if key in self.idle and self.idle[key].settings != request.settings:
+            self.evict([key], "some communicators have other options")
+        if key in self.idle:
+            return self.idle.pop(key)
+        # Its predecessor is evicted only before the first step, but the streams may run out sooner.
+        for old in self.idle.values():
+            if key.description != UNNAMED and old.key == key._replace(members=old.key.members):
+                old.release_streams()
+        return Communicator(key, generation, request, self.streams)
 
     def remember_uses(self, communicators: Iterable[Communicator]) -> None:
         """Note what the groups of a run have connected, so that their successors do it early."""
@@ -36,8 +56,13 @@ class Pool:
 
     def evict(self, keys: Iterable[Key], why: str) -> None:
         """Free idle communicators. Unlike a shutdown, an abort does not need the other members."""
-        aborts = Aborts()
-        for key in list(keys):
-            communicator, self.why_gone[key] = self.idle.pop(key), why
-            aborts.start(communicator, communicator.backend.abort)
+        if not (evicted := [self.idle.pop(key) for key in list(keys)]):
+            return
+        gpu = torch.cuda.current_device()
+        aborts = Aborts(lambda: gpu)
+        for communicator in evicted:
+            self.why_gone[communicator.key] = why
+            aborts.start(communicator, communicator.abort)
         aborts.wait()
+        for communicator in evicted:
+            communicator.close()

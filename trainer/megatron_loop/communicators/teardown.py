@@ -6,15 +6,19 @@ load over all nodes, and if the agent is lost, so is the communicator.
 Kernels that were queued behind an aborted collective run on garbage. If they use it as an index,
 they ruin the CUDA context. Zeroing the buffer would not help, because NCCL may deliver stale bytes,
 so such a rank gets a new process.
+
+So does one whose host waits in NCCL for a peer, as in the first use of an algorithm. It sleeps
+between its attempts to connect, and would wake up in a communicator that the abort has freed.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import closing
 from functools import partial
-from typing import Final
+from typing import Final, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -23,14 +27,19 @@ from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
-from everstep.trainer.megatron_loop.communicators import agreement, c10d
+from everstep.trainer.megatron_loop.base.interruption import in_background
+from everstep.trainer.megatron_loop.communicators import agreement, backends, c10d
 from everstep.trainer.megatron_loop.communicators.aborts import Aborts
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
 from everstep.trainer.megatron_loop.communicators.groups import NEW_MEMBER, Groups
 from everstep.trainer.megatron_loop.communicators.pool import Pool
 
 LAUNCH_SECONDS: Final = 0.1
-"""How long a launch may take to return. NCCL would rather not be aborted in the middle of one."""
+"""How long a launch may take to return, before its communicator is given up."""
+QUEUE_SECONDS: Final = 1.0
+"""How long it may then wait behind the kernels of other communicators, which are being aborted."""
+CONNECT_SECONDS: Final = 3.0
+"""How long it may take once the GPU is idle, before its process is given up."""
 ANSWER_SECONDS: Final = 3.0
 """How long a member waits for the others to stop."""
 DRAIN_SECONDS: Final = 12.0
@@ -39,14 +48,24 @@ MOST_MEMBERS: Final = 512
 """The largest communicator whose members compare, since each takes 0.5 ms of one agent's time."""
 
 OUT_OF_STEP: Final = "the members of some communicators had stopped at different operations"
+STUCK_CONNECTING: Final = "it was connecting to another rank, which cannot be aborted"
+OPEN_GROUP: Final = "torch cannot use NCCL again after a failed message or all-to-all"
 
 
 class Teardown:
     """The end of `groups`. It begins with `stop` after a failure, or with `settle` at a pause."""
 
-    def __init__(self, assignment: Assignment, groups: Groups, pool: Pool) -> None:
+    def __init__(
+        self,
+        assignment: Assignment,
+        groups: Groups,
+        pool: Pool,
+        gpu: Callable[[], int],
+        give_up: Callable[[str], NoReturn],
+    ) -> None:
+        self._gpu, self._give_up = gpu, give_up
         self._assignment, self._groups, self._pool = assignment, groups, pool
-        self._aborts, self._why_aborted = Aborts(), dict[Communicator, str]()
+        self._aborts, self._why_aborted = Aborts(gpu), dict[Communicator, str]()
         self._stores: dict[Communicator, RendezvousStore] = {}
         self._threads: list[threading.Thread] = []
         self._lock, self._is_drained = threading.Lock(), threading.Event()
@@ -58,6 +77,8 @@ class Teardown:
             if not self._is_drained.is_set():
                 self._close_gate()
                 self._start(partial(self._decide, quiesce, is_first=not self._is_stopped))
+                if not self._is_stopped:
+                    self._start(self._disconnect)
                 self._is_stopped = True
 
     def settle(self) -> None:
@@ -66,34 +87,64 @@ class Teardown:
         with self._lock:
             self._close_gate()
         self._drain()
-        for communicator in groups.communicators.values():
-            if communicator.is_in_doubt:
-                self._abort(communicator, OUT_OF_STEP)
-            elif not communicator.connected:
-                self._abort(communicator, "some communicators had not been used yet")
+        if groups.gate.has_open_group:
+            self._give_up(OPEN_GROUP)
+        for group, communicator in groups.communicators.items():
+            if communicator not in self._why_aborted:
+                self._keep_or_abort(group, communicator)
         self._abort_others()
         self._aborts.wait()
         groups.connections.shut_down()
-        groups.gate.wait_for_launches(ANSWER_SECONDS)
-        if not groups.gate.is_clear:
-            raise CannotStay("it was stopped in the middle of a batch of NCCL operations")
         if groups.why_cannot_stay:
             raise CannotStay(groups.why_cannot_stay)
         for communicator in groups.communicators.values():
-            communicator.release()
-            if communicator not in self._why_aborted:
-                pool.idle[communicator.key] = communicator
+            communicator.release_store()
+        for communicator in self._why_aborted:
+            communicator.close()
+        pool.streams.end_run()
         pool.why_gone = {it.key: why for it, why in self._why_aborted.items()}
         if groups.has_reached_steps:
             pool.remember_uses(groups.communicators.values())
         c10d.destroy_all_groups()
 
+    def _keep_or_abort(self, group: object, communicator: Communicator) -> None:
+        if communicator in self._groups.private or not communicator.connected:
+            self._abort(communicator, "some communicators had not been used yet")
+            return
+        if not communicator.is_in_doubt:
+            communicator.free_tensors(group)
+        if communicator.is_in_doubt:
+            self._abort(communicator, OUT_OF_STEP)
+        else:
+            self._pool.idle[communicator.key] = communicator
+
     def _close_gate(self) -> None:
         if not self._groups.gate.is_closed:
-            for communicator in list(self._groups.communicators.values()):
-                communicator.hold_works()
             self._groups.gate.is_closed = True
+            self._start(self._end_launches)
             self._start(self._abort_all_unless_drained)
+
+    def _end_launches(self) -> None:
+        """See that the launches which got through the gate return, or give up the process."""
+        gate = self._groups.gate
+        if gate.wait_for_launches(LAUNCH_SECONDS):
+            return
+        idle = in_background(self._synchronize, "teardown")
+        if gate.wait_for_launches(QUEUE_SECONDS):
+            return
+        if not idle.done():
+            # CUDA's queue may be full, behind a kernel of the launch's own communicator.
+            gate.allow_aborting_launches()
+        # A GPU that stays busy may be hung, which only the worker's deadline can tell.
+        wait([idle])
+        if not gate.wait_for_launches(CONNECT_SECONDS):
+            self._give_up(STUCK_CONNECTING)
+
+    def _disconnect(self) -> None:
+        """End the waits in gloo and in stores, also for connections that the rank opens later."""
+        self._groups.connections.shut_down()
+        while not self._is_drained.wait(LAUNCH_SECONDS):
+            self._groups.connections.shut_down()
 
     def _decide(self, quiesce: Quiesce, *, is_first: bool) -> None:
         self._groups.gate.wait_for_launches(LAUNCH_SECONDS)
@@ -103,21 +154,18 @@ class Teardown:
                 continue
             if not lost.isdisjoint(communicator.key.members):
                 self._abort(communicator, NEW_MEMBER)
-            elif quiesce.abort_all:
+            elif quiesce.abort_all or communicator in self._groups.private:
                 self._abort(communicator, "any communicator may have been stuck")
             elif communicator.size > MOST_MEMBERS:
                 self._abort(communicator, f"some communicators have over {MOST_MEMBERS:,} members")
             elif is_first and communicator.size > 1:
                 comparisons.append(self._start(partial(self._compare, communicator)))
-        self._abort_others()
-        self._groups.connections.shut_down()
+        self._start(self._abort_others)
         if is_first:
             for thread in comparisons:
                 thread.join()
-            # The rank may still wait for the address of its TCPStore, or open another connection.
+            # The rank may still wait for the address of its TCPStore.
             self._groups.connections.add_server(self._assignment.spec.rendezvous)
-            while not self._is_drained.wait(LAUNCH_SECONDS):
-                self._groups.connections.shut_down()
 
     def _compare(self, communicator: Communicator) -> None:
         plan, token = self._assignment.plan, self._assignment.spec.token
@@ -140,17 +188,28 @@ class Teardown:
             self._abort_others()
 
     def _abort(self, communicator: Communicator, why: str) -> None:
+        def abort() -> None:
+            self._groups.gate.wait_until_unused(communicator)
+            communicator.abort()
+
+        if not (communicator.can_abort_kernels or self._is_drained.is_set()):
+            self._give_up(f"torch {torch.__version__} cannot abort the messages of a pipeline")
         self._why_aborted.setdefault(communicator, why)
-        self._aborts.start(communicator, communicator.backend.abort)
+        self._aborts.start(communicator, abort)
         if store := self._stores.get(communicator):
             store.abort()
 
     def _abort_others(self) -> None:
-        """Abort all that is never kept."""
+        """Abort the process groups that have no `Communicator`."""
+        self._groups.gate.wait_until_unused(None)
         for group in self._groups.others():
-            self._aborts.start(group, group.abort)
-        for abort in self._groups.other_aborts.copy():
-            self._aborts.start(abort, abort)
+            self._aborts.start(group, partial(_abort_group, group))
+
+    def _synchronize(self) -> None:
+        if torch.cuda.is_initialized():
+            # A new thread starts on GPU 0.
+            torch.cuda.set_device(self._gpu())
+            torch.cuda.synchronize()
 
     def _drain(self) -> None:
         try:
@@ -171,3 +230,8 @@ class Teardown:
         thread.start()
         self._threads.append(thread)
         return thread
+
+
+def _abort_group(group: dist.ProcessGroup) -> None:
+    backends.end_kernels(backends.backend_of(group))
+    group.abort()

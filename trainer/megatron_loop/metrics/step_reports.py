@@ -24,7 +24,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.base.assignment import Assignment
-from everstep.trainer.megatron_loop.base.host_copies import HostCopies
+from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.metrics import loss_history
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
@@ -54,7 +54,6 @@ class StepReports:
         self._gauge = MemoryGauge(assignment.plan.generation)
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self.save_seconds = 0.0
-        self._stream: torch.cuda.Stream | None = None
 
     @cached_property
     def _device(self) -> torch.device:
@@ -136,10 +135,9 @@ class StepReports:
         )
         copies = None
         if self._has_loss:
-            self._stream = self._stream or torch.cuda.Stream()
             named = {**logged.losses, GRAD_NORM: logged.grad_norm, VALID_LOSS: self._valid_loss}
             tensors = {name: value for name, value in named.items() if isinstance(value, Tensor)}
-            copies = HostCopies(tensors, self._stream)
+            copies = HostCopies(tensors, stream_for("losses"))
         self._valid_loss, self._valid_seconds, self.save_seconds = None, 0.0, 0.0
         # Without a policy, a NaN is left to Megatron's checks and to that of the weights.
         must_be_finite = (

@@ -128,9 +128,7 @@ class Generation(ABC):
     def _meet_guests(self, store: SignedStore) -> GuestRendezvous:
         if why := features.why_no_guests():
             raise GuestUnfit(why)
-        rendezvous = GuestRendezvous(store, self._assignment)
-        self._resources.callback(rendezvous.close)
-        return rendezvous
+        return GuestRendezvous(store, self._assignment)
 
 
 class _InFullReplica(Generation):

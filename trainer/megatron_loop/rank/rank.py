@@ -289,8 +289,11 @@ class Rank:
                 self._watch.report_draining()
             keeper.stop(quiesce)
 
+        def give_up(why: str) -> NoReturn:
+            self._give_up(Left(why, is_by_choice=True))
+
         with self._first_setup():
-            keeper.begin(assignment)
+            keeper.begin(assignment, _own_gpu, give_up)
         self._on_interruption(assignment, stop)
 
     def _run_with_hooks(self, order: Assignment | WarmUp, join: Callable[[], object]) -> None:
@@ -429,7 +432,7 @@ def _default_to_own_gpu() -> None:
 
     from everstep.trainer.megatron_loop.communicators.c10d import run_barriers_on
 
-    run_barriers_on(cache(_local_rank))
+    run_barriers_on(_own_gpu)
     # `set_device` would create the context, before the script has set all of its variables.
     cuda._lazy_call(lambda: cuda._maybe_exchange_device(_local_rank()))
 
@@ -438,6 +441,10 @@ def _local_rank() -> int:
     """Return the index of the rank's GPU, even if a wrapper or the script has hidden the others."""
     is_alone = "," not in os.environ.get("CUDA_VISIBLE_DEVICES", ",")
     return 0 if is_alone else int(os.environ["LOCAL_RANK"])
+
+
+_own_gpu: Final = cache(_local_rank)
+"""The same index once CUDA has started, when the variables no longer matter."""
 
 
 def _start_again(why: str) -> NoReturn:

@@ -67,12 +67,6 @@ class GuestRendezvous:
     def __init__(self, store: SignedStore, assignment: Assignment) -> None:
         self._store, self._assignment = store, assignment
         self._orders = 0
-        self._link: Link | None = None
-
-    def close(self) -> None:
-        """Free the communicator that `connect` has made."""
-        if self._link is not None:
-            self._link.abort()
 
     def publish_vocabulary(self, size: int) -> None:
         """Publish the vocabulary size. Rank 0 calls this when it begins to build the model."""
@@ -155,10 +149,12 @@ class GuestRendezvous:
             }
             found[flow] = routes(flow, held, peers, gives)
         linked = {route.peer for flow_routes in found.values() for route in flow_routes}
-        self._link = Link(store.for_torch(stage), rank, len(places))
-        keeper.abort_at_end(self._link.abort)
-        self._link.connect(linked)
-        return self._link, Routes(
+        members = [member for place, member in plan.placement if place.stage == own.stage]
+        link = Link(
+            keeper.private_group("the link to guests", store.for_torch(stage), rank, members)
+        )
+        link.connect(linked)
+        return link, Routes(
             in_planned_order(found[FROZEN]),
             in_planned_order(found[WEIGHTS], found[BUFFERS]),
             in_planned_order(found[GRADIENTS], found[SUMS]),

@@ -28,7 +28,12 @@ from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.snapshots.checksums import MOST_INDEX_BYTES
-from everstep.trainer.megatron_loop.base.host_copies import HostCopies, current_stream, wait_for
+from everstep.trainer.megatron_loop.base.host_copies import (
+    HostCopies,
+    current_stream,
+    stream_for,
+    wait_for,
+)
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers
 from everstep.trainer.megatron_loop.snapshots.weight_check import (
@@ -144,7 +149,7 @@ class Snapshots:
     ) -> None:
         self.are_on, self.problem = are_on, ""
         self._state, self._memory, self._interruption = state, memory, interruption
-        self._stream, self._small_stream = torch.cuda.Stream(), torch.cuda.Stream()
+        self._stream, self._small_stream = stream_for("snapshots"), stream_for("small state")
         on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
         self._copier = ThreadPoolExecutor(1, "snapshot-copy", *on_this_gpu)
         self._sender = ThreadPoolExecutor(1, "snapshot-send", *on_this_gpu)

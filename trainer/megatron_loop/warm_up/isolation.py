@@ -25,6 +25,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial, update_wrapper
+from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType
@@ -227,6 +228,9 @@ class Isolation:
                 self._check_change(arguments[0])
             case "import":
                 self.check_imports(arguments[:1])
+            case "os.mkdir" if sys._getframe(1).f_code is SourceFileLoader.set_data.__code__:
+                # With PYTHONPYCACHEPREFIX, the folders for bytecode have the names of the sources'.
+                pass
             # `rmtree` removes each file through `os`.
             case _ if event != "shutil.rmtree" and not self._thread.is_exempt:
                 for changed in changed_paths(event, arguments):

@@ -13,7 +13,6 @@ import sys
 import time
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -33,20 +32,25 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     WorkerMessage,
 )
-from everstep.elastic.run_files.output import STDERR
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
 from everstep.trainer.megatron_loop.watch.faults import RankFaults
-from everstep.trainer.megatron_loop.worker.command_exits import Cause, cause_of, status_behind_shell
+from everstep.trainer.megatron_loop.worker.command_exits import (
+    Cause,
+    cause_of,
+    end_of_output,
+    output_since,
+    status_behind_shell,
+)
 from everstep.trainer.process.errors import recording_errors
 
 GRACE_SECONDS: Final = 30.0
 """The time between SIGTERM and SIGKILL after another rank's failure, as under torchrun."""
 POLL_SECONDS: Final = 0.1
-READ_BYTES, READ_LINES, SHOWN_LINES = 1 << 16, 200, 30
+SHOWN_LINES = 30
 _IGNORED_SIGNALS: Final = (*MANAGERS_SIGNALS, signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ)
 
 
@@ -94,7 +98,7 @@ class _Command:
         assert script is not None
         setproctitle(assignment.title)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS), flush=True)
-        self._output_begins = os.fstat(STDERR).st_size
+        self._output_begins = end_of_output()
         # Slurm signals all processes of a job, and the command may then exit before its end.
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_got_sigterm", True))
         os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
@@ -123,7 +127,7 @@ class _Command:
             return None
         if self._status == 0 or self._got_sigterm:
             return ScriptEnded(*self._sender, -1, is_early=self._got_sigterm)
-        output = self._last_output()
+        output = output_since(self._output_begins)
         cause, said = cause_of(self._status, output)
         if cause is Cause.DEVICE:
             raise RuntimeError(said)
@@ -164,12 +168,6 @@ class _Command:
                     self._status = status_behind_shell(os.waitstatus_to_exitcode(ended[1]))
             return True
         return False
-
-    def _last_output(self) -> list[str]:
-        with suppress(OSError), Path(f"/proc/self/fd/{STDERR}").open("rb") as log:
-            log.seek(max(self._output_begins, log.seek(0, os.SEEK_END) - READ_BYTES))
-            return log.read().decode(errors="replace").splitlines()[-READ_LINES:]
-        return []
 
 
 def _show_own_gpus(assignment: Assignment, gpu: int) -> int:

@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 from collections.abc import Sequence
+from contextlib import suppress
 from enum import Enum, auto
+from pathlib import Path
 from typing import Final
 
+from everstep.elastic.run_files.output import STDERR
 from everstep.health.classify import CRASH_SIGNALS
 from everstep.health.formatting import gist
+from everstep.health.network_errors import is_network_error
 from everstep.trainer.script.tracebacks import is_device_error
 
+READ_BYTES, READ_LINES = 1 << 17, 600
+"""How far back an error may be. After an abort, the stacks of all threads follow it."""
 _RANK: Final = re.compile(r"^\[rank\d+\]: ?")
-_EXCEPTION: Final = re.compile(r"[\w.]*(Error|Exception)(:|$)|\s*what\(\):")
+_EXCEPTION: Final = re.compile(
+    r"[\w.]*(Error|Exception)(:|$)|\s*what\(\):|.*Aborting process on rank \d+ due to"
+)
 _OF_A_PEER: Final = re.compile(
-    r"Dist(Backend|Network|Store)Error(?!.*invalid (usage|argument))|nccl(Remote|System)Error"
-    r"|gloo.*(Connection (closed|reset|refused)|Timed out|Broken pipe)"
-    r"|watchdog thread terminated|collective operation timeout|NCCL communicator was aborted"
+    r"Dist(Backend|Network|Store)Error(?!.*invalid (usage|argument))|watchdog thread terminated"
 )
 _SHELLS_SIGNALS: Final = {128 + number: -number for number in (*CRASH_SIGNALS, signal.SIGKILL)}
 """The exit codes with which a shell passes on that its command was killed."""
@@ -30,6 +37,19 @@ class Cause(Enum):
     PEER = auto()
     DEVICE = auto()
     SIGNAL = auto()
+
+
+def end_of_output() -> int:
+    """Return the present size of the worker's log, to which its ranks write."""
+    return os.fstat(STDERR).st_size
+
+
+def output_since(position: int) -> list[str]:
+    """Return the last lines that the log has got after `end_of_output` returned `position`."""
+    with suppress(OSError), Path(f"/proc/self/fd/{STDERR}").open("rb") as log:
+        log.seek(max(position, log.seek(0, os.SEEK_END) - READ_BYTES))
+        return log.read().decode(errors="replace").splitlines()[-READ_LINES:]
+    return []
 
 
 def status_behind_shell(code: int) -> int:
@@ -47,6 +67,6 @@ def cause_of(status: int, output: Sequence[str]) -> tuple[Cause, str]:
     if status > 0 or status == -signal.SIGABRT:
         if is_device_error(RuntimeError(error)):
             return Cause.DEVICE, said
-        if _OF_A_PEER.search(error):
+        if _OF_A_PEER.search(error) or is_network_error(error):
             return Cause.PEER, said
     return Cause.SIGNAL if status < 0 else Cause.SCRIPT, said

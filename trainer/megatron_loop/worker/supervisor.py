@@ -8,7 +8,7 @@ of the job's command.
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
 same code or signal, so that the agent sees the original failure. Neither holds for a process that
-leaves the script, rests or warms up.
+leaves the script, rests or warms up, nor for one that torch aborts after a network error.
 """
 
 from __future__ import annotations
@@ -68,7 +68,13 @@ from everstep.trainer.megatron_loop.base.children import Child, end_orphans, exi
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
-from everstep.trainer.megatron_loop.worker.command_exits import status_behind_shell
+from everstep.trainer.megatron_loop.worker.command_exits import (
+    Cause,
+    cause_of,
+    end_of_output,
+    output_since,
+    status_behind_shell,
+)
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 from everstep.trainer.megatron_loop.worker.nvlink import domain_of
 from everstep.trainer.megatron_loop.worker.stand_in import StandIn
@@ -125,7 +131,7 @@ class Supervisor:
             spec.health.heartbeat_seconds, spec.health.heartbeat_timeout_seconds
         )
         self._log = ActivityLog(*spec.member, time.monotonic())
-        self._gpu = 0
+        self._gpu = self._output_begins = 0
         self._from_agent = msgspec.msgpack.Decoder(AgentMessage)
         self._from_rank = msgspec.msgpack.Decoder(list[RankMessage])
 
@@ -251,6 +257,10 @@ class Supervisor:
         status = status_behind_shell(code) if self._config.script.wrapper else code
         how = read_error(self._spec.error_file) or describe_exit(status)
         ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
+        if status == -signal.SIGABRT:
+            cause, said = cause_of(status, output_since(self._output_begins))
+            if cause is Cause.PEER:
+                ended = restarts.RankEnded(said.removeprefix("what():").strip(), by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)
         # The agent would take this error for the cause of a later failure.
@@ -298,7 +308,7 @@ class Supervisor:
 
     def _assign(self) -> None:
         """Give the assignment to the resting process, or else to the standby."""
-        self._is_rank_beating = False
+        self._is_rank_beating, self._output_begins = False, end_of_output()
         health = self._spec.health
         self._stand_in = StandIn(health.heartbeat_seconds, health.heartbeat_timeout_seconds)
         # A command without hooks shows no progress, so it has no deadline either.

@@ -38,6 +38,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
+from everstep.health.network_errors import is_network_error
 
 MOST_SUSPECTS: Final = 256
 """An error on more GPUs than this points to none of them."""
@@ -69,9 +70,7 @@ _OF_MISSING_FILE: Final = re.compile(
     # EBADF, EINVAL and ENAMETOOLONG are the caller's fault.
     r"|\bOSError\b(?!: \[Errno (9|22|36)\])"
 )
-_OF_NETWORK: Final = re.compile(
-    "nccl(Remote|System)Error|Dist(Network|Store)Error|collective operation timeout"
-)
+_OF_STORE: Final = re.compile("Dist(Network|Store)Error")
 
 
 def outage_in(text: str, *, has_run: bool) -> ErrorKind | None:
@@ -80,7 +79,7 @@ def outage_in(text: str, *, has_run: bool) -> ErrorKind | None:
     At the job's start, a missing file or an unspecific OSError is a typo. Once the job `has_run`, a
     mount may have vanished.
     """
-    if _OF_NETWORK.search(text):
+    if is_network_error(text) or _OF_STORE.search(text):
         return ErrorKind.CONNECTION
     if _OF_STORAGE.search(text) or (has_run and _OF_MISSING_FILE.search(text)):
         return ErrorKind.STORAGE

@@ -9,6 +9,7 @@ from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import (
     Adopt,
     Anomaly,
+    ConnectionLost,
     FaultFired,
     GpuDraining,
     HandlesSigterm,
@@ -211,6 +212,14 @@ def test_the_answer_says_that_a_rank_only_avoided_cleanup_code(worker):
     assert worker.handle(Left("of a `finally`", is_by_choice=True), 1) == [KillRank()]
     (answer,) = worker.handle(RankEnded(), 1)
     assert (answer.why_new, answer.is_by_choice) == ("of a `finally`", True)
+
+
+def test_an_abort_after_a_network_error_is_a_lost_connection_and_no_failure(worker):
+    ended = RankEnded("NCCL Error 6", by_network=True)
+    assert not worker.is_failure(ended)
+    assert worker.handle(ended, 1) == [ConnectionLost(1, ME, "NCCL Error 6")]
+    (answer,) = worker.handle(stop(), 2)
+    assert (answer.origin, answer.is_by_choice) == (Origin.NEW, True)
 
 
 def test_sigterm_kills_a_rank_without_a_handler_at_once(worker):

@@ -1,7 +1,6 @@
 """Ranks find out by addition which communicators are in step, and reuse torch's C++ backends."""
 
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +11,7 @@ from everstep.trainer.megatron_loop.base.errors import Interrupted
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.communicators import agreement, c10d
 from everstep.trainer.megatron_loop.communicators.agreement import Inventory
-from everstep.trainer.megatron_loop.communicators.communicator import WHOLE, Communicator, Key
+from everstep.trainer.megatron_loop.communicators.communicator import WHOLE
 from everstep.trainer.megatron_loop.communicators.gate import Gate
 from everstep.trainer.megatron_loop.communicators.tally import MODULUS, Tally
 
@@ -81,36 +80,11 @@ def test_a_barrier_names_the_gpu_that_torch_would_guess(monkeypatch):
 def test_the_gate_lets_an_open_batch_end_and_refuses_the_next():
     gate, launched = Gate({}), []
     for name in c10d.START_BATCH, "send", c10d.END_BATCH:
-        gate.launch("group", name, lambda _: launched.append(gate.is_clear))
+        gate.launch("group", name, lambda _: launched.append(gate.wait_for_launches(0)))
         gate.is_closed = True
     with pytest.raises(Interrupted):
         gate.launch("group", c10d.START_BATCH, pytest.fail)
-    assert launched == [False] * 3 and gate.is_clear
-
-
-def test_a_native_backend_serves_a_second_native_group(monkeypatch):
-    """Gloo stands in for NCCL, since the emulator's groups are written in Python."""
-    options = SimpleNamespace(config=SimpleNamespace(), is_high_priority_stream=False)
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    backend, gate = dist.ProcessGroupGloo(dist.HashStore(), 0, 1), Gate(communicators := {})
-    kept = Communicator(Key("", ("worker",), 0), 1, lambda *_: backend, 0, options)
-    monkeypatch.setattr(c10d, "_interceptor", gate)
-    for name in set(c10d._METHODS) & set(vars(dist.ProcessGroup)):
-        monkeypatch.setattr(dist.ProcessGroup, name, vars(dist.ProcessGroup)[name])
-    c10d.intercept_launches(dist.ProcessGroup)
-    for _ in range(2):
-        kept.serve("", store := dist.HashStore(), timedelta(minutes=1))
-        group = dist.ProcessGroup(store, 0, 1)
-        group._register_backend(torch.device("cpu"), group.BackendType.GLOO, kept.backend)
-        communicators[group] = kept
-        work = group.allreduce([torch.ones(1)])
-        kept.hold_works()
-        kept.release()
-        assert work.is_completed()
-    gate.is_closed = True
-    with pytest.raises(Interrupted):
-        group.allreduce([torch.ones(1)])
-    assert backend._get_sequence_number_for_group() == 2
+    assert launched == [False] * 3 and gate.wait_for_launches(0)
 
 
 def test_a_name_that_torch_lacks_is_reported(monkeypatch):

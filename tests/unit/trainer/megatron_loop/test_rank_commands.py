@@ -16,6 +16,7 @@ from everstep.trainer.megatron_loop.worker.command import _show_own_gpus
 from everstep.trainer.megatron_loop.worker.command_exits import Cause, cause_of, status_behind_shell
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 
+REMOTE = "remote process exited or there was a network error"
 WATCHDOG = "  what():  [PG ID 0] Process group watchdog thread terminated with exception:"
 
 
@@ -54,6 +55,14 @@ def test_a_new_interpreter_reaches_the_script_without_torch_or_numpy():
         (1, "[rank0]: RuntimeError: [gloo/pair.cc:5] Connection closed by peer", Cause.PEER),
         (1, "[rank0]: ncclRemoteError: A call failed", Cause.PEER),
         (-6, f"{WATCHDOG} Watchdog caught collective operation timeout", Cause.PEER),
+        (-6, f"  what():  NCCL Error 6: {REMOTE}", Cause.PEER),
+        (-6, "  what():  NCCL Error 4: invalid argument", Cause.SIGNAL),
+        (1, f"RuntimeError: NCCL Send failed: {REMOTE}", Cause.PEER),
+        (
+            -6,
+            f"[TC] Aborting process on rank 1 due to error - nccl hit async error: {REMOTE}",
+            Cause.PEER,
+        ),
         (134, f"{WATCHDOG} CUDA error: uncorrectable ECC error", Cause.DEVICE),
         (1, "torch.AcceleratorError: CUDA error: unspecified launch failure", Cause.DEVICE),
         (137, "ValueError: an old one, which the script handled", Cause.SIGNAL),

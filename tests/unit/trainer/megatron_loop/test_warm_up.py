@@ -239,3 +239,17 @@ def test_collectives_are_answered_locally_and_later_stages_hear_rank_0():
             kept[-1].allreduce([torch.ones(1)])
 
     assert why_cold(script, as_rank, pipeline=2) == ""
+
+
+def test_python_may_create_its_bytecode_folders_but_the_script_may_not_write_there(tmp_path):
+    (tmp_path / "new_module.py").touch()
+    (cache := tmp_path / "cache").mkdir()
+
+    def script():
+        sys.pycache_prefix, sys.dont_write_bytecode = str(cache), False
+        sys.path.append(str(tmp_path))
+        __import__("new_module")
+        (cache / "result").write_text("discarded")
+
+    assert why_cold(script) == ""
+    assert [*cache.rglob("new_module*.pyc")] and not (cache / "result").exists()

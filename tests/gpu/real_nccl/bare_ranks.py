@@ -1,6 +1,7 @@
 """Ranks without Megatron or a worker, which a test orders to create groups, stop and settle."""
 
 import asyncio
+import gc
 import multiprocessing
 import os
 import threading
@@ -15,12 +16,34 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.megatron_loop.communicators import keeper
+from everstep.trainer.megatron_loop.communicators import keeper, teardown
 from everstep.trainer.megatron_loop.rank.worlds import serve_store
+from tests.emulator.forking import call
 
 HOST, TOKEN = "127.0.0.1", "token"
 GROUPS = {}
 """In a rank, its process groups by description."""
+IS_NEW_TORCH = torch.__version__ >= "2.15"
+IS_NCCL2 = os.environ.get("TORCH_DIST_USE_NCCL2", "1" if IS_NEW_TORCH else "0") == "1"
+IS_EAGER = IS_NCCL2 and IS_NEW_TORCH
+"""Whether a group connects when it is created."""
+_OWN = SimpleNamespace(orders=None)
+
+
+class GaveUp(Exception):
+    """The outcome of whatever a process was doing when it asked to be replaced."""
+
+
+def play(scenario, *arguments):
+    """Call `scenario` with a new `Job`."""
+    call(_play, scenario, arguments, gpus=5)
+
+
+def _play(scenario, arguments):
+    # A busy machine must not decide what is kept.
+    teardown.ANSWER_SECONDS = teardown.DRAIN_SECONDS = teardown.CONNECT_SECONDS = 600
+    gc.freeze()
+    scenario(Job(processes=5), *arguments)
 
 
 class Process:
@@ -33,17 +56,19 @@ class Process:
         if self._pid == 0:
             try:
                 end_with(parent)
+                _OWN.orders, os.environ["LOCAL_RANK"] = orders, str(gpu)
                 torch.cuda.set_device(gpu)
                 threading.Thread(target=_listen, args=[link], daemon=True).start()
                 _train(orders)
             finally:
                 os._exit(1)
+        orders.close()
 
     def start(self, function, *arguments):
         self._orders.send((function, arguments))
 
     def outcome(self):
-        """What the function has returned or raised."""
+        """What the function has returned or raised. Raises EOFError if the process has died."""
         assert self._orders.poll(60), f"{self.member} hangs"
         return self._orders.recv()
 
@@ -97,6 +122,11 @@ def _train(orders):
             orders.send(Exception(f"{type(error).__name__}: {error}"))
 
 
+def _give_up(why):
+    _OWN.orders.send(GaveUp(why))
+    threading.Event().wait()
+
+
 def _listen(link):
     while True:
         link.send(keeper.stop(link.recv()))
@@ -121,7 +151,7 @@ def _begin(generation, members, agent, port, groups):
     os.environ.update(MASTER_ADDR=HOST, MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo")
     os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True")
     GROUPS.clear()
-    keeper.begin(assignment)
+    keeper.begin(assignment, lambda: int(os.environ["LOCAL_RANK"]), _give_up)
     dist.init_process_group("nccl", rank=rank, world_size=len(members))
     GROUPS["world"] = dist.group.WORLD
     for name, partition in groups.items():

@@ -1,51 +1,28 @@
 """Ranks keep the communicators that are whole and in step, and get out of all the others."""
 
-import gc
-import threading
+from functools import partial
 
+import numpy as np
 import psutil
 import pytest
 import torch
 import torch.distributed as dist
 
-from everstep.trainer.megatron_loop.communicators import teardown
+from everstep.trainer.megatron_loop.communicators import status, teardown
 from everstep.trainer.megatron_loop.communicators.keeper import settle
-from tests.emulator.forking import call
-from tests.gpu.megatron_loop.bare_ranks import GROUPS, Job, together
+from tests.e2e.torchrun.jobs import until
+from tests.gpu.real_nccl.bare_ranks import GROUPS, IS_EAGER, IS_NCCL2, play, together
+from tests.gpu.real_nccl.operations import (
+    PAIR,
+    forget_groups,
+    launch_only,
+    message,
+    set_seconds,
+    sum_in_new_group,
+    sums,
+)
 
 GRID = {"rows": [[0, 1], [2, 3]], "columns": [[0, 2], [1, 3]], "unused": [[0, 1, 2, 3]]}
-PAIR = {"pair": [[0, 1]]}
-
-
-def launch(name):
-    tensor = torch.full([1], dist.get_rank() + 1, device="cpu" if name == "gloo" else "cuda")
-    dist.all_reduce(tensor, group=GROUPS[name])
-    return tensor
-
-
-def launch_only(name):
-    launch(name)
-
-
-def sums(*names):
-    return [launch(name).item() for name in names]
-
-
-def message(name, is_batched=False, waits=True):
-    """The group's first rank sends 7 to its second."""
-    rank = (group := GROUPS[name]).rank()
-    tensor, peer = torch.full([1], 7 - rank, device="cuda"), dist.get_global_rank(group, 1 - rank)
-    operation = dist.irecv if rank else dist.isend
-    if is_batched:
-        (work,) = dist.batch_isend_irecv([dist.P2POp(operation, tensor, peer, group)])
-    else:
-        work = operation(tensor, peer, group)
-    work.wait()
-    return tensor.item() if waits else None
-
-
-def set_seconds(name, seconds):
-    setattr(teardown, name, seconds)
 
 
 def wait_in_store():
@@ -61,24 +38,46 @@ def launch_in_gloo():
 
 
 def resources():
-    GROUPS.clear()
-    gc.collect()
-    for thread in set(threading.enumerate()):
-        if thread.name == "NCCL":
-            thread.join()
-    return psutil.Process().num_fds(), threading.active_count()
+    forget_groups()
+    free, total = torch.cuda.mem_get_info()
+    return psutil.Process().num_fds(), psutil.Process().num_threads(), total - free
+
+
+def drop_work(kind):
+    tensor = torch.ones(1 << 20, device="cuda")
+    operation, peer = (dist.irecv, 0) if dist.get_rank() else (dist.isend, 1)
+    if kind == "batch":
+        dist.batch_isend_irecv([dist.P2POp(operation, tensor, peer)])
+    elif kind == "message":
+        operation(tensor, peer)
+    elif kind == "coalesced":
+        with dist._coalescing_manager(dist.group.WORLD, async_ops=True) as GROUPS["work"]:
+            dist.all_reduce(tensor)
+    elif kind == "held":
+        GROUPS["work"] = dist.all_reduce(tensor, async_op=True)
+    else:
+        dist.all_reduce(tensor, async_op=True)
+
+
+def pass_device_id():
+    device = torch.device("cuda", torch.cuda.current_device())
+    dist.init_process_group = partial(dist.init_process_group, device_id=device)
+
+
+def backend_class():
+    return type(GROUPS["pair"]._get_backend(torch.device("cuda"))).__name__
 
 
 def break_aborts():
     def abort(_backend):
         raise dist.DistBackendError("the abort timed out")
 
-    dist.ProcessGroupNCCL.abort = abort
+    type(GROUPS["world"]._get_backend(torch.device("cuda"))).abort = abort
 
 
 def a_spare_replaces_rank_0_and_connects_only_the_groups_in_use(job):
     lost, *survivors, spare = job.processes
-    assert job.begin([lost, *survivors], GRID) == (0, 0)
+    assert job.begin([lost, *survivors], GRID) == (0, 6 if IS_EAGER else 0)
     before = together([lost, *survivors], sums, "world", "rows", "columns")
     lost.kill()
     # The intact row's collective is queued behind one that only an abort ends.
@@ -88,7 +87,7 @@ def a_spare_replaces_rank_0_and_connects_only_the_groups_in_use(job):
     survivors[0].start(sums, "columns")
     assert "Interrupted" in str(survivors[0].outcome())
     together(survivors, settle)
-    assert job.begin([spare, *survivors], GRID) == (2, 3)
+    assert job.begin([spare, *survivors], GRID) == (2, 3 + IS_EAGER)
     assert together([spare, *survivors], sums, "world", "rows", "columns") == before
     # A kept backend connects again, although its first store is gone.
     assert together([spare, *survivors], message, "rows") == [7] * 4
@@ -118,15 +117,17 @@ def ranks_keep_their_groups_under_other_numbers_after_a_pause(job):
     assert together(world[2:], sums, "world", "rows") == [[3, 3]] * 2
     together(world[2:], settle)
     # Only the two that rested still have the old world and columns.
-    assert job.begin(world, GRID) == (2, 3)
+    assert job.begin(world, GRID) == (2, 3 + IS_EAGER)
     assert together(world, sums, "world", "columns") == [[10, 4], [10, 6]] * 2
 
 
 def waits_end_in_gloo_in_a_store_and_for_a_first_connection(job):
     *survivors, hung = world = job.processes[:4]
     job.begin(world, {"gloo": [[0, 3]]})
+    together(world, settle)
+    job.begin(world, {"gloo": [[0, 3]]})
     survivors[0].run(launch_in_gloo)
-    waits = [wait_in_gloo], [wait_in_store], [sums, "world"]
+    waits = [wait_in_gloo], [wait_in_store], [sum_in_new_group]
     for process, wait in zip(survivors, waits, strict=True):
         process.start(*wait)
     job.stop(survivors, [hung])
@@ -161,27 +162,66 @@ def a_script_that_destroys_its_groups_while_it_unwinds_keeps_them(job):
 
 def recoveries_leave_no_descriptors_or_threads(job):
     world, seen = job.processes[:2], []
-    for _ in range(3):
+    for _ in range(4):
         assert job.begin(world, PAIR | {"gloo": [[0, 1]]})[0] == 0
         together(world, sums, "world", "pair", "gloo")
+        world[0].run(launch_only, "world")
+        world[1].run(launch_only, "pair")
         job.stop(world, abort_all=True)
         together(world, settle)
         seen.append(together(world, resources))
-    assert seen[0] == seen[-1], seen
+    # NCCL does not join all of its threads.
+    until(lambda: (np.array(together(world, resources)) <= seen[0]).all(), lambda: seen, 30)
 
 
 def a_rank_whose_abort_fails_cannot_stay(job):
     job.begin(world := job.processes[:1], {})
+    together(world, sums, "world")
     together(world, break_aborts)
+    job.stop(world, abort_all=True)
     world[0].start(settle)
     assert "CannotStay: aborting a communicator raised" in str(world[0].outcome())
 
 
-def play(scenario):
-    # A busy machine must not decide what is kept.
-    teardown.ANSWER_SECONDS = teardown.DRAIN_SECONDS = 600
-    gc.freeze()
-    scenario(Job(processes=5))
+def communicators_hold_no_tensor_that_nobody_waited_for(job):
+    world = job.processes[:2]
+    for kind in "dropped", "held", "coalesced", "batch", "message":
+        for abort_all in False, True:
+            job.begin(world, {})
+            together(world, drop_work, kind)
+            job.stop(world, abort_all=abort_all)
+            together(world, settle)
+            together(world, forget_groups)
+            assert max(together(world, torch.cuda.memory_allocated)) < 1 << 20, (kind, abort_all)
+
+
+def a_script_that_passes_device_id_recovers_on_torchs_own_backend(job):
+    *survivors, lost = world = job.processes[:3]
+    together(world, pass_device_id)
+    job.begin(world, PAIR)
+    together(world, sums, "world")
+    together(survivors, sums, "pair")
+    expected = ["ProcessGroupNCCL2" if IS_NCCL2 else "ProcessGroupNCCL"] * 2
+    assert together(survivors, backend_class) == expected
+    lost.kill()
+    together(survivors, launch_only, "world")
+    job.stop(survivors, [lost])
+    together(survivors, settle)
+    assert job.begin(survivors, PAIR)[0] == IS_NCCL2
+    assert together(survivors, sums, "world", "pair") == [[3, 3]] * 2
+    assert together(survivors, backend_class) == expected
+
+
+def a_kept_communicator_names_its_first_unfinished_collective(job):
+    job.begin(world := job.processes[:2], PAIR)
+    together(world, sums, "world", "pair")
+    together(world, settle)
+    job.begin(world, PAIR)
+    together(world, sums, "world", "pair")
+    finished = world[0].run(status.collectives_begun)["pair (1)"]
+    for _ in range(3):
+        world[0].run(launch_only, "pair")
+    until(lambda: world[0].run(status.first_unfinished) == {"pair (1)": finished + 1})
 
 
 @pytest.mark.parametrize(
@@ -195,7 +235,10 @@ def play(scenario):
         a_script_that_destroys_its_groups_while_it_unwinds_keeps_them,
         recoveries_leave_no_descriptors_or_threads,
         a_rank_whose_abort_fails_cannot_stay,
+        communicators_hold_no_tensor_that_nobody_waited_for,
+        a_script_that_passes_device_id_recovers_on_torchs_own_backend,
+        a_kept_communicator_names_its_first_unfinished_collective,
     ],
 )
 def test_communicators(scenario):
-    call(play, scenario, gpus=5)
+    play(scenario)

@@ -1,0 +1,18 @@
+import pytest
+import torch
+
+from tests.gpu.stock_megatron.conftest import stock
+
+pytest.register_assert_rewrite(
+    "tests.gpu.megatron_loop.guests",
+    "tests.gpu.megatron_loop.jobs",
+    "tests.gpu.real_nccl.bare_ranks",
+)
+
+__all__ = ["stock"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cuda_build():
+    if not torch.version.cuda:
+        pytest.fail("These tests need torch's CUDA build. Run `make test-real-nccl`.")
