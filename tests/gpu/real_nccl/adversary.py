@@ -1,6 +1,6 @@
 """Sends signals to a job's processes and breaks their connections, at random moments."""
 
-import re
+import os
 import signal
 import threading
 from contextlib import suppress
@@ -25,7 +25,6 @@ WEIGHTS = {
 }
 IN_RECOVERIES = 0.3
 """The share of the failures that come before the job has recovered from the previous one."""
-_TITLE = re.compile(r"everstep \S+ (node\S+) (rank|resting)")
 
 
 class Failure(NamedTuple):
@@ -39,10 +38,16 @@ def steps_for(failures):
 
 
 def report_progress(last_step):
-    """A patch: the ranks tell which step they begin, and do not end before the adversary has."""
+    """A patch: the ranks tell who they are and which step they begin, and await the last failure."""
+    from everstep.trainer.megatron_loop.rank.rank import Rank
     from everstep.trainer.megatron_loop.rank.steps import Steps
 
-    begin = Steps.step_begins
+    begin, take_part = Steps.step_begins, Rank._take_part
+
+    def taking_part(rank, assignment):
+        with Path("members").open("a") as file:
+            print(assignment.spec.member, os.getpid(), file=file)
+        take_part(rank, assignment)
 
     def beginning(steps, number):
         with Path("progress").open("a") as file:
@@ -52,7 +57,7 @@ def report_progress(last_step):
             until(lambda: Path("peace").exists() or interruption.has_come)
         begin(steps, number)
 
-    Steps.step_begins = beginning
+    Steps.step_begins, Rank._take_part = beginning, taking_part
 
 
 class Adversary(threading.Thread):
@@ -84,21 +89,23 @@ class Adversary(threading.Thread):
 
     def _strike(self, is_in_recovery):
         (kind,) = self._random.choices([*WEIGHTS], WEIGHTS.values())
-        if not (ranks := sorted(_ranks())):
+        if not (ranks := self._ranks()):
             return
         member, pid = self._random.choice(ranks)
         with suppress(psutil.NoSuchProcess):
             if "connection" in kind:
                 break_connections(pid, self._random.random() if kind == "one connection" else None)
             else:
-                process = psutil.Process(pid).parent() if "worker" in kind else psutil.Process(pid)
+                process = psutil.Process(pid)
+                # The rank of a dead worker is a zombie, whose parent is the launcher.
+                if process.status() == psutil.STATUS_ZOMBIE:
+                    return
+                process = process.parent() if "worker" in kind else process
                 process.send_signal(signal.Signals[kind.split()[0]])
             self.failures.append(Failure(kind, member, is_in_recovery))
 
-
-def _ranks():
-    for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
-            title = _TITLE.match(" ".join(process.cmdline()))
-            if title and "worker" in " ".join(process.parent().cmdline()):
-                yield title[1], process.pid
+    def _ranks(self):
+        alive = {process.pid for process in psutil.Process().children(recursive=True)}
+        lines = map(str.split, (self._folder / "members").read_text().splitlines())
+        newest = {member.partition("#")[0]: (member, int(pid)) for member, pid in lines}
+        return sorted(rank for rank in newest.values() if rank[1] in alive)

@@ -23,6 +23,7 @@ from tests.emulator.forking import call
 HOST, TOKEN = "127.0.0.1", "token"
 GROUPS = {}
 """In a rank, its process groups by description."""
+IS_OLDEST_TORCH = torch.__version__ < "2.8"
 IS_NEW_TORCH = torch.__version__ >= "2.15"
 IS_NCCL2 = os.environ.get("TORCH_DIST_USE_NCCL2", "1" if IS_NEW_TORCH else "0") == "1"
 IS_EAGER = IS_NCCL2 and IS_NEW_TORCH

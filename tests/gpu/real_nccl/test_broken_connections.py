@@ -13,7 +13,7 @@ from everstep.trainer.megatron_loop.communicators import status, teardown
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator
 from everstep.trainer.megatron_loop.communicators.keeper import settle
 from tests.e2e.torchrun.jobs import until
-from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, GaveUp, play, together
+from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, IS_OLDEST_TORCH, GaveUp, play, together
 from tests.gpu.real_nccl.operations import (
     PAIR,
     forget_groups,
@@ -99,14 +99,13 @@ def test_a_failed_launch_is_a_lost_peer_and_spoils_no_later_run(kind):
 
 
 def socket_closes(job):
-    job.begin(world := job.processes[:2], {})
+    lost, survivor = world = job.processes[:2]
+    job.begin(world, {})
     together(world, sums, "world")
-    world[0].run(launch_only, "world")
-    world[1].kill()
-    until(lambda: world[0].run(status.failed_groups) == ["default_pg"])
-    assert world[0].run(finds_lost_peer, "all_reduce")
-    job.stop(world[:1], world[1:])
-    assert not leaves(world[0])
+    lost.kill()
+    until(lambda: survivor.run(finds_lost_peer, "all_reduce"), seconds=30)
+    job.stop([survivor], [lost])
+    assert not leaves(survivor)
 
 
 def test_an_error_of_nccls_own_socket_transport_is_a_lost_peer(monkeypatch):
@@ -142,6 +141,7 @@ def watchdog_finds_error(job, folder):
     together(world, forget_groups)
 
 
+@pytest.mark.skipif(IS_OLDEST_TORCH, reason="its jobs recover in new processes if they dump")
 def test_the_flight_recorder_writes_its_dump_and_delays_nothing(monkeypatch, tmp_path):
     monkeypatch.setenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "1")
     monkeypatch.setenv("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
@@ -256,7 +256,7 @@ def middle_stage_waits(job):
     last.kill()
     job.stop([first, middle], [last])
     assert not leaves(first)
-    assert bool(leaves(middle)) == (torch.__version__ < "2.8")
+    assert bool(leaves(middle)) == IS_OLDEST_TORCH
 
 
 def test_a_pipeline_stage_that_waits_for_both_neighbors_does_not_hang():

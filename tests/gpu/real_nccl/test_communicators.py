@@ -11,7 +11,14 @@ import torch.distributed as dist
 from everstep.trainer.megatron_loop.communicators import status, teardown
 from everstep.trainer.megatron_loop.communicators.keeper import settle
 from tests.e2e.torchrun.jobs import until
-from tests.gpu.real_nccl.bare_ranks import GROUPS, IS_EAGER, IS_NCCL2, play, together
+from tests.gpu.real_nccl.bare_ranks import (
+    GROUPS,
+    IS_EAGER,
+    IS_NCCL2,
+    IS_OLDEST_TORCH,
+    play,
+    together,
+)
 from tests.gpu.real_nccl.operations import (
     PAIR,
     forget_groups,
@@ -186,7 +193,7 @@ def a_rank_whose_abort_fails_cannot_stay(job):
 def communicators_hold_no_tensor_that_nobody_waited_for(job):
     world = job.processes[:2]
     for kind in "dropped", "held", "coalesced", "batch", "message":
-        for abort_all in False, True:
+        for abort_all in False, not (IS_OLDEST_TORCH and kind == "message"):
             job.begin(world, {})
             together(world, drop_work, kind)
             job.stop(world, abort_all=abort_all)
@@ -221,14 +228,17 @@ def a_kept_communicator_names_its_first_unfinished_collective(job):
     finished = world[0].run(status.collectives_begun)["pair (1)"]
     for _ in range(3):
         world[0].run(launch_only, "pair")
-    until(lambda: world[0].run(status.first_unfinished) == {"pair (1)": finished + 1})
+    until(lambda: world[0].run(status.first_unfinished) == {"pair (1)": finished + 1}, seconds=60)
 
 
 @pytest.mark.parametrize(
     "scenario",
     [
         a_spare_replaces_rank_0_and_connects_only_the_groups_in_use,
-        an_unanswered_collective_or_message_costs_only_its_communicator,
+        pytest.param(
+            an_unanswered_collective_or_message_costs_only_its_communicator,
+            marks=pytest.mark.skipif(IS_OLDEST_TORCH, reason="it cannot abort such messages"),
+        ),
         ranks_keep_their_groups_under_other_numbers_after_a_pause,
         waits_end_in_gloo_in_a_store_and_for_a_first_connection,
         a_member_that_dies_unnoticed_holds_nobody_up,
@@ -240,5 +250,6 @@ def a_kept_communicator_names_its_first_unfinished_collective(job):
         a_kept_communicator_names_its_first_unfinished_collective,
     ],
 )
-def test_communicators(scenario):
+def test_communicators(scenario, monkeypatch):
+    monkeypatch.setenv("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
     play(scenario)

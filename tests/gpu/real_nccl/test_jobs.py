@@ -15,7 +15,7 @@ from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop import guests
 from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT
-from tests.gpu.real_nccl.bare_ranks import IS_NCCL2
+from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, IS_OLDEST_TORCH
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 FLAGS = f"{SMALL} {TUNED} {LOCAL_LAYERS} --eval-iters 0 --position-embedding-type rope"
@@ -92,7 +92,7 @@ def break_link():
     ctypes.CDLL(None).stub_network_error(ctypes.c_void_p(backend._comm_ptr()))
 
 
-@pytest.mark.skipif(torch.__version__ < "2.8", reason="torch does not tell its communicator")
+@pytest.mark.skipif(IS_OLDEST_TORCH, reason="torch does not tell its communicator")
 def test_a_guest_survives_the_loss_of_its_link(stock, tmp_path):
     flags = guests.FLAGS, LOCAL_LAYERS, "--tensor-model-parallel-size 2 --eval-iters 0"
     flags += ("--position-embedding-type rope",)
@@ -144,7 +144,7 @@ def test_an_interleaved_pipeline_leaves_its_step_at_once(stock, tmp_path):
     flags = f"""{FLAGS} --num-layers 6 --global-batch-size 12 --pipeline-model-parallel-size 3
     --num-layers-per-virtual-pipeline-stage 1"""
     job = run_job(tmp_path, flags, gpus=3, faults=[kill(3, "forward", heal_at_step=0)])
-    kept = 0 if torch.__version__ < "2.8" else 2
+    kept = 0 if IS_OLDEST_TORCH else 2
     check_in_place(job, stock(flags, ranks=3), kept=[kept])
     assert "did not leave its step" not in str(job.run.journal)
 

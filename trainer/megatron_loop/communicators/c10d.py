@@ -80,6 +80,8 @@ def what_torch_lacks() -> str:
         missing += [f"{kind}.{name}" for name in names if not hasattr(getattr(dist, kind), name)]
     if missing:
         return f"torch {torch.__version__} lacks {missing[0]}"
+    if torch.__version__.startswith("2.7.") and os.getenv("TORCH_NCCL_DUMP_ON_TIMEOUT") == "1":
+        return "torch 2.7 cannot free a process group after a dump for TORCH_NCCL_DUMP_ON_TIMEOUT"
     if dist.get_debug_level() == dist.DebugLevel.DETAIL:
         return "TORCH_DISTRIBUTED_DEBUG=DETAIL ends a process whose collective is aborted"
     return ""

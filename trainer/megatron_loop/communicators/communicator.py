@@ -159,7 +159,8 @@ class Communicator:
         try:
             if not self.is_nccl2:
                 group._wait_for_pending_works()
-            self.backend.allreduce([torch.empty(0, device="cuda")], dist.AllreduceOptions()).wait()
+            nothing = torch.empty(0, device="cuda")
+            backends.backend_of(group).allreduce([nothing], dist.AllreduceOptions()).wait()
         except RuntimeError:
             self.is_in_doubt = True
 
