@@ -38,7 +38,7 @@ def steps_for(failures):
 
 
 def report_progress(last_step):
-    """A patch: the ranks tell who they are and which step they begin, and await the last failure."""
+    """A patch: ranks tell who they are and which step they begin, and await the last failure."""
     from everstep.trainer.megatron_loop.rank.rank import Rank
     from everstep.trainer.megatron_loop.rank.steps import Steps
 
