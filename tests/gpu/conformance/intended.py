@@ -15,7 +15,11 @@ def own_files(it):
     lock file and the folder `everstep`. It creates `--save` before the script runs. If the launcher
     is killed, the ranks' last lines are only in [their logs](monitoring.md#logs)."""
     if it.kind == "log":
-        return it.ours is None and "cut_power" in it.start.at.values()
+        # A later start leaves that gap, unless it repeats the iteration.
+        first = it.all_ours.get(("first iteration", "")) or 0
+        is_earlier = it.name in [f"iteration {each}" for each in range(first)]
+        starts = it.history if is_earlier else [it.start]
+        return it.ours is None and any("cut_power" in start.at.values() for start in starts)
     own = r"(runs|[\w/]+/(run|everstep))(/(?!skipped).*)?|saved\w*(/[\w-]+\.owner)?"
     return it.theirs is None and re.fullmatch(own, str(it.name))
 
