@@ -195,9 +195,11 @@ MEGATRON_RECOVERY_TESTS := $(addprefix tests/gpu/megatron_loop/,test_same_bits_a
 # Beside a CUDA build of torch, the emulator gets a CPU build as an add-on.
 IS_FOR_GPUS := from torch import version; print(version.cuda or version.hip or "")
 EMULATORS_TORCH = $(if $(shell $(BIN)/python -I -c '$(IS_FOR_GPUS)'),$(CPU_TORCH))
-test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine
+emulators-torch: $(STAMP)
 	@$(if $(EMULATORS_TORCH),make $(CPU_TORCH),true) || { echo "The tests of Megatron's loop need a CPU build of torch." \
 		"Name an index that has one in CPU_INDEX, or run make test-real-nccl, which needs only PyPI."; exit 1; }
+
+test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine emulators-torch
 	$(call path,$(EMULATORS_TORCH) $(MEGATRON)) $(PYTEST) $(MEGATRON_RECOVERY_TESTS)
 
 # The suites of `make test-all` in .venv.
@@ -208,8 +210,8 @@ test-services: kube-install
 
 # One real job for each area of everstep's own loop, and what the releases have stored.
 OWN_LOOP_TESTS := tests/e2e/jobs tests/e2e/scripts tests/e2e/weights tests/released tests/integration/gloo tests/gpu/cuda
-test-own-loop: setup-all
-	$(PYTEST) $(OWN_LOOP_TESTS) $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
+test-own-loop: setup-all emulators-torch
+	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS) $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
 
 test-kubernetes: kube-test
 
