@@ -168,6 +168,7 @@ def peer_is_lost_before_a_new_algorithm(job, file):
     # The GPU is busy at first, but with another communicator.
     survivor.run(launch_only, "pair")
     survivor.run(set_seconds, "CONNECT_SECONDS", 0.5)
+    survivor.run(set_seconds, "QUEUE_SECONDS", 600)
     survivor.run(report_launches, file)
     survivor.start(exchange, "all_to_all")
     until(file.exists)

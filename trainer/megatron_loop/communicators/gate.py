@@ -87,10 +87,11 @@ class Gate:
     def wait_for_launches(self, seconds: float) -> bool:
         """Return whether all launches end in time, and doubt the communicators of stuck ones."""
         with self._left:
-            is_clear = self._left.wait_for(lambda: not self._inside, seconds)
+            if self._left.wait_for(lambda: not self._inside, seconds):
+                return True
         for communicator in filter(None, self._inside.copy()):
             communicator.is_in_doubt = True
-        return is_clear
+        return False
 
     def wait_until_unused(self, communicator: Communicator | None) -> None:
         """Wait until an abort would not free a communicator under a thread that is using it."""

@@ -36,8 +36,8 @@ from everstep.trainer.megatron_loop.communicators.pool import Pool
 
 LAUNCH_SECONDS: Final = 0.1
 """How long a launch may take to return, before its communicator is given up."""
-QUEUE_SECONDS: Final = 1.0
-"""How long it may then wait behind the kernels of other communicators, which are being aborted."""
+QUEUE_SECONDS: Final = 4.0
+"""How long it may then wait behind other communicators, whose members must first answer."""
 CONNECT_SECONDS: Final = 3.0
 """How long it may take once the GPU is idle, before its process is given up."""
 ANSWER_SECONDS: Final = 3.0
@@ -130,9 +130,7 @@ class Teardown:
         if gate.wait_for_launches(LAUNCH_SECONDS):
             return
         idle = in_background(self._synchronize, "teardown")
-        if gate.wait_for_launches(QUEUE_SECONDS):
-            return
-        if not idle.done():
+        if wait([idle], QUEUE_SECONDS).not_done:
             # CUDA's queue may be full, behind a kernel of the launch's own communicator.
             gate.allow_aborting_launches()
         # A GPU that stays busy may be hung, which only the worker's deadline can tell.

@@ -69,9 +69,8 @@ from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
-    Cause,
-    cause_of,
     end_of_output,
+    fatal_network_error,
     output_since,
     status_behind_shell,
 )
@@ -257,10 +256,8 @@ class Supervisor:
         status = status_behind_shell(code) if self._config.script.wrapper else code
         how = read_error(self._spec.error_file) or describe_exit(status)
         ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
-        if status == -signal.SIGABRT:
-            cause, said = cause_of(status, output_since(self._output_begins))
-            if cause is Cause.PEER:
-                ended = restarts.RankEnded(said.removeprefix("what():").strip(), by_network=True)
+        if error := fatal_network_error(status, output_since(self._output_begins)):
+            ended = restarts.RankEnded(error, by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)
         # The agent would take this error for the cause of a later failure.

@@ -13,7 +13,12 @@ from torch.distributed import run as torchrun
 from everstep.health.events import DeviceId
 from everstep.trainer.megatron_loop.base import variables
 from everstep.trainer.megatron_loop.worker.command import _show_own_gpus
-from everstep.trainer.megatron_loop.worker.command_exits import Cause, cause_of, status_behind_shell
+from everstep.trainer.megatron_loop.worker.command_exits import (
+    Cause,
+    cause_of,
+    fatal_network_error,
+    status_behind_shell,
+)
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 
 REMOTE = "remote process exited or there was a network error"
@@ -96,3 +101,10 @@ def test_numa_binding_takes_torchs_cpus_or_warns(monkeypatch, capsys):
     assert [*near.call_args.kwargs.values()] == [3]
     assert cpus_near(3, "node") == allowed
     assert "no NUMA node" in capsys.readouterr().err
+
+
+def test_only_an_uncaught_network_error_excuses_an_abort():
+    error = f"NCCL Error 6: {REMOTE}"
+    assert fatal_network_error(-6, [f"  what():  {error}", "Fatal Python error: Aborted"]) == error
+    assert not fatal_network_error(-6, [f"RuntimeError: {error}", "free(): invalid pointer"])
+    assert not fatal_network_error(-6, [f"{WATCHDOG} ncclInternalError"])
