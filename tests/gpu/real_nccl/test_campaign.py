@@ -26,6 +26,7 @@ KEPT_LAYOUTS = {
 # A GPU that fails this often would be quarantined, and the job would halt for a repeated crash.
 SETTINGS = ("health.flap_window_seconds=0.001",)
 OPTIONS = f"--loop megatron --max-restarts {FAILURES}"
+STOCK = {"ranks": GPUS, "transformer_engine": True, "seconds": 1200}
 
 pytestmark = [pytest.mark.chaos, pytest.mark.parametrize("nodes", [1, 2])]
 
@@ -77,7 +78,7 @@ def test_a_job_that_keeps_its_layout_ends_on_stock_bits(disturbed, stock, layout
     flags = SMALL, own_flags, FLAGS
     settings = "megatron.damaged_replicas=drop", f"parallel.min_replicas={replicas}"
     job = disturbed(run_job, *flags, settings=settings)
-    check_same_bits(job, stock(*flags, ranks=GPUS, transformer_engine=True))
+    check_same_bits(job, stock(*flags, **STOCK))
 
 
 def test_a_job_with_a_guest_trains_like_stock(disturbed, stock):
@@ -85,4 +86,4 @@ def test_a_job_with_a_guest_trains_like_stock(disturbed, stock):
     faults = [kill(1, "backward", 1, heal_at_step=STEPS - 20)]
     job = disturbed(guests.run_with_guests, *flags, faults=faults)
     assert sum(1 in degrees for degrees in guests.degrees(job)) > 1
-    guests.check_like_stock(job, stock(*flags, ranks=GPUS, script=SCRIPT, transformer_engine=True))
+    guests.check_like_stock(job, stock(*flags, script=SCRIPT, **STOCK))

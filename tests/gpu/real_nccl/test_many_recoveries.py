@@ -78,7 +78,7 @@ def test_forty_recoveries_share_no_stream_and_leak_no_memory(stock, tmp_path):
     job = run_job(
         tmp_path, flags, gpus=4, faults=faults, settings=settings, patches=[record_memory]
     )
-    check_in_place(job, stock(flags, ranks=4), kept=[3] * RECOVERIES)
+    check_in_place(job, stock(flags, ranks=4, seconds=1200), kept=[3] * RECOVERIES)
     assert not job.reports
     assert sum(it["kept_communicators"] for it in job.entries("ranks_kept")) >= RECOVERIES / 2
     rows = [map(int, line.split()) for line in (tmp_path / "resources").read_text().splitlines()]
