@@ -108,6 +108,7 @@ def socket_closes(job):
     assert not leaves(survivor)
 
 
+@pytest.mark.skipif(IS_OLDEST_TORCH, reason="on the stubs, its NCCL does not notice the death")
 def test_an_error_of_nccls_own_socket_transport_is_a_lost_peer(monkeypatch):
     monkeypatch.setenv("NCCL_P2P_DISABLE", "1")
     monkeypatch.setenv("NCCL_SHM_DISABLE", "1")
