@@ -1,5 +1,6 @@
 """What the processes of bare_ranks.py do for a test. `name` is the description of a group."""
 
+import ctypes
 import gc
 
 import torch
@@ -45,6 +46,10 @@ def message(name, is_batched=False, waits=True):
 
 def set_seconds(name, seconds):
     setattr(teardown, name, seconds)
+
+
+def break_network():
+    ctypes.CDLL(None).stub_network_error(None)
 
 
 def forget_groups():

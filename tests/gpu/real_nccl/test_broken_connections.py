@@ -1,6 +1,5 @@
 """After a network error, a rank either stays and can use NCCL again, or asks to be replaced."""
 
-import ctypes
 import os
 import signal
 
@@ -16,6 +15,7 @@ from tests.e2e.torchrun.jobs import until
 from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, IS_OLDEST_TORCH, GaveUp, play, together
 from tests.gpu.real_nccl.operations import (
     PAIR,
+    break_network,
     forget_groups,
     launch_only,
     message,
@@ -54,10 +54,6 @@ if IS_NCCL2:
 
 def exchange(kind):
     (SINGLE_CALLS | GROUPED_CALLS)[kind]()
-
-
-def break_network():
-    ctypes.CDLL(None).stub_network_error(None)
 
 
 def finds_lost_peer(kind):

@@ -16,6 +16,7 @@ from tests.gpu.megatron_loop import guests
 from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT
 from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, IS_OLDEST_TORCH
+from tests.gpu.real_nccl.operations import break_network
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 FLAGS = f"{SMALL} {TUNED} {LOCAL_LAYERS} --eval-iters 0 --position-embedding-type rope"
@@ -42,10 +43,6 @@ def once_before(owner, name, deed):
 
     Steps.step_begins = beginning
     setattr(resolve_name(owner), name, calling)
-
-
-def break_network():
-    ctypes.CDLL(None).stub_network_error(None)
 
 
 def check_nobody_is_blamed(job):

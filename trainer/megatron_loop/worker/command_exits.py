@@ -72,9 +72,9 @@ def cause_of(status: int, output: Sequence[str]) -> tuple[Cause, str]:
     return Cause.SIGNAL if status < 0 else Cause.SCRIPT, said
 
 
-def fatal_network_error(status: int, output: Sequence[str]) -> str:
+def fatal_network_error(output: Sequence[str]) -> str:
     """Return the network error that aborted a process as an uncaught C++ exception, or ""."""
     uncaught = next((line for line in reversed(output) if "what():" in line), "")
-    if status != -signal.SIGABRT or not is_network_error(uncaught):
+    if not is_network_error(uncaught):
         return ""
     return gist(uncaught.partition("what():")[2].strip())

@@ -256,7 +256,8 @@ class Supervisor:
         status = status_behind_shell(code) if self._config.script.wrapper else code
         how = read_error(self._spec.error_file) or describe_exit(status)
         ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
-        if error := fatal_network_error(status, output_since(self._output_begins)):
+        output = output_since(self._output_begins) if status == -signal.SIGABRT else []
+        if error := fatal_network_error(output):
             ended = restarts.RankEnded(error, by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)

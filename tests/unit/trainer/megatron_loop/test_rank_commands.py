@@ -105,6 +105,6 @@ def test_numa_binding_takes_torchs_cpus_or_warns(monkeypatch, capsys):
 
 def test_only_an_uncaught_network_error_excuses_an_abort():
     error = f"NCCL Error 6: {REMOTE}"
-    assert fatal_network_error(-6, [f"  what():  {error}", "Fatal Python error: Aborted"]) == error
-    assert not fatal_network_error(-6, [f"RuntimeError: {error}", "free(): invalid pointer"])
-    assert not fatal_network_error(-6, [f"{WATCHDOG} ncclInternalError"])
+    assert fatal_network_error([f"  what():  {error}", "Fatal Python error: Aborted"]) == error
+    assert not fatal_network_error([f"RuntimeError: {error}", "free(): invalid pointer"])
+    assert not fatal_network_error([f"{WATCHDOG} ncclInternalError"])
