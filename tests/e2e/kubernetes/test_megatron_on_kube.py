@@ -16,7 +16,7 @@ from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import scraping
 from tests.emulator.build import ROOT
 from tests.emulator.environment import variables
-from tests.gpu.conftest import _emulator  # noqa: F401
+from tests.gpu.conftest import _gpus  # noqa: F401
 
 INSTALL = "helm install run1 helm/everstep -f job-values.yaml"
 UPGRADE = "helm upgrade run1 helm/everstep -f job-values.yaml --timeout 30m"

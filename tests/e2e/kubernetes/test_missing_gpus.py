@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.release import Release
 from tests.e2e.kubernetes.test_megatron_on_kube import INSTALL, VALUES, gpus_of
-from tests.gpu.conftest import _emulator  # noqa: F401
+from tests.gpu.conftest import _gpus  # noqa: F401
 
 pytestmark = pytest.mark.chaos
 

@@ -16,7 +16,7 @@ from tests.e2e.kubernetes.pod_logs import serving_logs
 from tests.e2e.kubernetes.programs import CommandFailed
 from tests.e2e.kubernetes.release import FIRST_VALUES, Release
 from tests.e2e.kubernetes.test_megatron_on_kube import EXAMPLE, TIMEOUT, gpus_of
-from tests.gpu.conftest import _emulator  # noqa: F401
+from tests.gpu.conftest import _gpus  # noqa: F401
 from tests.integration.helm.charts import CHART, merged
 
 pytestmark = pytest.mark.chaos

@@ -15,12 +15,12 @@ from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator import reports
 from tests.emulator.build import ROOT
 from tests.emulator.environment import variables
-from tests.gpu.conftest import _emulator
+from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import connections, run_stock, words
 from tests.gpu.stock_megatron.results import reports_beyond, saved_tensors
 
-__all__ = ["_emulator"]
+__all__ = ["_gpus"]
 
 STEPS = 16
 FLAGS = (
