@@ -136,6 +136,9 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     abandoned: int = 0
     """The last iteration that a rollback has abandoned, or 0 once the job has trained since. The
     first rank moves what was saved between the loaded state and that iteration aside."""
+    between_failures: float = 0.0
+    """The expected seconds between two failures of the job, from which the ranks choose the
+    interval of their snapshots, or 0 if that is unknown."""
 
     @property
     def digested(self) -> tuple[object, ...]:
