@@ -7,6 +7,7 @@ snapshots. A *cost* is the time for which one snapshot delays training, in steps
 from __future__ import annotations
 
 import math
+from typing import Literal, TypeAlias
 
 from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.snapshots.commits import SLOTS
@@ -17,6 +18,34 @@ LONGEST_INTERVAL = 100
 """A step is reported only with its snapshot, so a job with rarer ones would look stuck."""
 SHORTER_BY = 0.75
 """The interval shrinks only by this factor or more, so that it does not follow noise."""
+SECONDS_AT_RISK = 120.0
+"""The most work that `auto` lets a failure undo."""
+NEGLIGIBLE_COST = 0.001
+"""Below this cost, `auto` has too little to gain from leaving a step without a snapshot."""
+
+Limit: TypeAlias = float | Literal["auto"] | None
+"""A value of megatron.max_snapshot_overhead."""
+
+
+def snapshot_interval(
+    limit: Limit, cost: float, step_seconds: float, between_failures: float
+) -> int:
+    """Return the steps from one snapshot to the next, given the expected seconds between failures.
+
+    Snapshots take cost / interval of the time, and a failure undoes half an interval on average.
+    `auto` minimizes the sum, by Young's formula. If `between_failures` is 0, which means unknown,
+    failures count as rare.
+    """
+    if limit is None:
+        return 1
+    if limit != "auto":
+        return max(1, math.ceil(min(cost / limit, LONGEST_INTERVAL)))
+    if cost < NEGLIGIBLE_COST or step_seconds <= 0:
+        return 1
+    best = math.sqrt(2 * cost * (between_failures or math.inf) / step_seconds)
+    # A recovery that is checked goes back to the snapshot before the newest.
+    safe = SECONDS_AT_RISK // (2 * step_seconds)
+    return max(1, round(min(best, safe, LONGEST_INTERVAL)))
 
 
 class Pace:
@@ -25,7 +54,7 @@ class Pace:
     With a `limit`, snapshots may add that fraction to the time of the steps.
     """
 
-    def __init__(self, limit: float | None, slots: int = SLOTS) -> None:
+    def __init__(self, limit: Limit, slots: int = SLOTS) -> None:
         self._limit, self.slots = limit, slots
         self._cost: float | None = None
         self._for_cost = 1
@@ -90,7 +119,6 @@ class Pace:
     def adopt(self, cost: float) -> None:
         """Choose the interval for the highest cost that any rank has measured."""
         self._cost = cost
-        if self._limit is not None:
-            needed = max(1, math.ceil(min(cost / self._limit, LONGEST_INTERVAL)))
-            if not SHORTER_BY * self._for_cost < needed < self._for_cost:
-                self._for_cost = needed
+        needed = snapshot_interval(self._limit, cost, 0.0, 0.0)
+        if not SHORTER_BY * self._for_cost < needed < self._for_cost:
+            self._for_cost = needed

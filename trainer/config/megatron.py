@@ -206,16 +206,17 @@ class MegatronConfig(Settings):
     CUDA and compiles kernels. That is for scripts that write and send nothing through native code
     while EVERSTEP_WARM_UP is 1."""
     snapshots: bool = True
-    """Copy the training state to host memory after every step. Without these snapshots, a recovery
+    """Copy the training state to host memory between steps. Without these snapshots, a recovery
     loads Megatron's newest checkpoint, and a planned restart saves a checkpoint first.
 
     A planned restart waits up to 8 minutes for that checkpoint. Raise
     health.collective_timeout_seconds if a save takes longer."""
-    max_snapshot_overhead: float | None = Field(default=None, gt=0, lt=1)
-    """Largest fraction that snapshots may add to the step time, such as 0.01 for 1%. The ranks
-    measure what a snapshot costs, and take one only as often as this allows, but at least every 100
-    steps. A failure then repeats the steps since the last one. If null, every step gets a snapshot.
-    """
+    max_snapshot_overhead: Annotated[float, Field(gt=0, lt=1)] | Literal["auto"] | None = "auto"
+    """How often the ranks take a snapshot. A failure repeats the steps since the last one. `auto`
+    picks the interval that loses the least time, from the measured cost of a snapshot and the
+    failure rate, but risks at most two minutes of work. A number is the largest fraction that
+    snapshots may add to the step time, such as 0.01 for 1%, however much work that risks. Both take
+    one at least every 100 steps. If null, every step gets a snapshot."""
     damaged_replicas: Literal["auto", "guest", "drop"] = "auto"
     """What happens to a replica that lost a GPU when there is no spare. With `guest`, it keeps
     running on its remaining GPUs, as a guest replica without optimizer state, whenever it can
