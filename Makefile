@@ -160,6 +160,7 @@ bench: kube-install $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ## 
 	$(BIN)/python -m benchmarks.expert_parallel
 	$(BIN)/python -m benchmarks.simulate
 	$(BIN)/python -m benchmarks.published
+	$(BIN)/python -m benchmarks.goodput
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
 	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --loop megatron --runs $(RUNS)
 	$(BIN)/python -m benchmarks.device_work

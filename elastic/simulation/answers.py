@@ -44,12 +44,12 @@ class Summary:
 Comparison = Mapping[Policy, Summary]
 
 
-def compare(trials: Trials) -> Comparison:
-    """Simulate every policy that can run the job, with its best spares or with the scenario's."""
+def compare(trials: Trials, policies: Sequence[Policy] = tuple(Policy)) -> Comparison:
+    """Simulate each policy that can run the job, with its best spares or with the scenario's."""
     scenario = trials.scenario
     spares = {
         policy: trials.best_spares(policy) if trials.searches else scenario.spares // scenario.host
-        for policy in Policy
+        for policy in policies
         if not why_not(scenario, policy)
     }
     runs = {policy: trials.runs(policy, count) for policy, count in spares.items()}
@@ -57,16 +57,16 @@ def compare(trials: Trials) -> Comparison:
 
     def beats(own: Policy, other: Policy) -> bool:
         gains = [a - b for a, b in zip(paid[own], paid[other], strict=True)]
-        return fmean(gains) > _margin(gains)
+        return fmean(gains) > margin(gains)
 
     wall = scenario.days * DAY
     return {
         policy: Summary(
             paid_goodput=fmean(paid[policy]),
-            paid_margin=_margin(paid[policy]),
+            paid_margin=margin(paid[policy]),
             spares=spares[policy],
             goodput=fmean(run.goodput for run in own),
-            margin=_margin([run.goodput for run in own]),
+            margin=margin([run.goodput for run in own]),
             lost={cause: fmean(run.seconds[cause] for run in own) / wall for cause in LOSSES},
             interruptions=fmean(run.interruptions for run in own),
             rollbacks=fmean(run.rollbacks for run in own),
@@ -77,7 +77,7 @@ def compare(trials: Trials) -> Comparison:
     }
 
 
-def _margin(values: Sequence[float]) -> float:
+def margin(values: Sequence[float]) -> float:
     """Return half of the 95% confidence interval of the mean, or 0 for a single value."""
     if (freedom := len(values) - 1) < 1:
         return 0.0
@@ -98,7 +98,7 @@ class Answer:
     """The price of a GPU-hour in dollars."""
     policies: Comparison
     with_low_overhead: dict[Policy, float]
-    """The paid goodput of Megatron's loop if its snapshots cost only `LOW_OVERHEAD`."""
+    """The paid goodput of Megatron's loop if a snapshot costs only `LOW_OVERHEAD` of a step."""
     cannot_run: dict[Policy, str]
     """The reason why each policy that is missing from `policies` cannot run the job."""
     gpu_hours_saved: dict[Policy, float]
@@ -158,14 +158,12 @@ def answer(
     }
     net = {p: shape.workers * e.goodput - scenario.host * e.spares for p, e in own.items()}
     saved = {p: (gpus - net[Policy.RESTART]) * scenario.days * 24 for p, gpus in net.items()}
-    speedup = scenario.all_costs.megatron_ratio / (1 + LOW_OVERHEAD)
+    cheap = replace(scenario, costs={**scenario.costs, "megatron_ratio": 1 + LOW_OVERHEAD})
+    with_snapshots = (Policy.MEGATRON, Policy.TOLERANT) if scenario.snapshots else ()
+    low = compare(Trials(cheap, seeds, "cheaper snapshots", track, best_spares), with_snapshots)
     return Answer(
         *(shape.workers, scenario.days, len(seeds), target, price, own),
-        with_low_overhead={
-            policy: own[policy].paid_goodput * speedup
-            for policy in (Policy.MEGATRON, Policy.TOLERANT)
-            if policy in own and scenario.snapshots
-        },
+        with_low_overhead={policy: summary.paid_goodput for policy, summary in low.items()},
         cannot_run={policy: why_not(scenario, policy) for policy in Policy if policy not in own},
         gpu_hours_saved=saved,
         dollars_saved={policy: price * gpu_hours for policy, gpu_hours in saved.items()},

@@ -11,14 +11,20 @@ HANGS = 0.1
 """The share of failures that only a timeout detects. ByteRobust reports 9.9 %."""
 LOW_OVERHEAD = 0.003
 """The lowest overhead that ByteRobust measured for a snapshot of every step (Table 8)."""
+HOST_SECONDS = 0.0035
+"""What Megatron's loop adds to a step however rare its snapshots are (docs/benchmarks.md)."""
+COMPILING = 44 / 150
+"""The first step's share of `Costs.cold_rank`. The rest is mainly CUDA's (TrainMover, 4.1)."""
 
 # The parts of a restart, in seconds. `SOURCES` says where they come from.
 _IMPORTS, _COMMUNICATORS, _SET_UP, _LOAD_SHARED, _LOAD_LOCAL = 20, 65, 108, 94, 5
 _RESTART_AT_98K, _WARM_SWAP = 600, 20
+_GROUPS = 7
+"""The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
 
 class Costs(NamedTuple):
-    """The costs that a simulation assumes, in seconds except for `fallback` and the two ratios.
+    """The costs that a simulation assumes, in seconds except for `fallback` and the ratios.
 
     `SOURCES` describes each cost and its source.
     """
@@ -46,6 +52,12 @@ class Costs(NamedTuple):
     local_write: float
     everstep_ratio: float
     megatron_ratio: float
+    eager_ratio: float
+    script_rerun: float
+    communicator: float
+    stuck_rank: float
+    torchrun_timeout: float
+    requeue: float
 
     def detection(self, timeout: float) -> float:
         """Return the mean time to detect a failure, if a hang takes this timeout."""
@@ -54,9 +66,10 @@ class Costs(NamedTuple):
 
 SOURCES = {
     "step": "a step at full speed; from the model's FLOPs at an assumed 40 % MFU",
-    "redo": "the work that a failure interrupts; half a step, and one more on Megatron's loop",
+    "redo": "the work that a failure interrupts; half a step. Megatron's loop also repeats the "
+    "steps since its snapshot",
     "detect": "detecting a reported fault; ByteRobust (arXiv 2509.16293), Table 3",
-    "hang": f"detecting a hang, as {HANGS:.0%} of failures are; health.progress_floor_seconds",
+    "hang": f"detecting a hang, as {HANGS:.0%} of failures are; from the job's health settings",
     "peer_timeout": "the same for nvrx and restart, and any failure for drop; the timeouts of "
     "nvidia-resiliency-ext's example and of torchft",
     "ideal_timeout": "detecting a hang for drop-ideal; assumed",
@@ -64,9 +77,10 @@ SOURCES = {
     "MLPerf 5.0 logs, and growing above 16K GPUs as in FT-HSDP (second-hand)",
     "local_restart": "the same from a node-local checkpoint, which is assumed to load in 5 s",
     "rank_restart": "the same from a snapshot, without the imports",
-    "in_place": "a recovery in which the other ranks keep running; TrainMover's swap of a warm "
-    "spare, plus one communicator over all ranks from FT-HSDP",
-    "cold_rank": "what a new process or a new guest adds to that; TrainMover, 2.3",
+    "in_place": "a recovery in which a warm rank joins the running ones; script_rerun, and a "
+    "communicator for each of its groups, growing above 16K GPUs as in FT-HSDP",
+    "cold_rank": f"what a rank adds to that if it must start CUDA ({1 - COMPILING:.0%}) and "
+    "compile; TrainMover, 2.3 and 4.1",
     "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
     "failed_attempt": "the time that such an attempt wastes; assumed to equal a restart, between "
     "the deadlines for an abort and for a start",
@@ -81,19 +95,30 @@ SOURCES = {
     "local_write": "the background write of a replicated node-local checkpoint; assumed",
     "everstep_ratio": "the step time of everstep's loop relative to stock Megatron; assumed (0.97 "
     "on CPUs)",
-    "megatron_ratio": "the step time of Megatron's loop with snapshots relative to stock Megatron; "
-    "assumed until it is measured on GPUs",
+    "megatron_ratio": "the same for Megatron's loop with a snapshot of every step; assumed until "
+    "it is measured on GPUs",
+    "eager_ratio": "the step time of a shrunken job that has lost its CUDA graphs, relative to "
+    "that with them; assumed",
+    "script_rerun": "running the script again and loading the snapshot; TrainMover's swap of a "
+    "warm spare",
+    "communicator": "connecting one process group; TrainMover, 2.3 and 5.1",
+    "stuck_rank": "the wait for a hung rank to leave its step; from the job's health settings",
+    "torchrun_timeout": "detecting a hang for torchrun; Megatron's --distributed-timeout-minutes",
+    "requeue": "stopping and rescheduling a job; TrainMover, 2.3",
 }
-UNITLESS = "fallback", "everstep_ratio", "megatron_ratio"
+UNITLESS = "fallback", "everstep_ratio", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 """The cost overrides that remove all overheads, so that only missing GPUs reduce the goodput."""
 
 
-def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
+def costs_at(
+    gpus: int, replicas: int, overrides: Mapping[str, float], groups: int = _GROUPS
+) -> Costs:
     """Return the published costs for a job of this size, with `overrides` applied.
 
-    An override of `restart` scales the other two restarts, one of `rank_restart` scales the
-    recovery in place, and one of `nccl` also sets `regroup`.
+    Each rank uses `groups` process groups. An override of `restart` scales the other two restarts,
+    one of `rank_restart` scales the recovery in place, one of `in_place` scales its parts, and one
+    of `nccl` also sets `regroup`.
     """
 
     def by_size(at_16k: float, at_98k: float) -> float:
@@ -106,6 +131,11 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
     scale = overrides.get("restart", restart) / restart
     rank_restart = overrides.get("rank_restart", scale * (start + _LOAD_LOCAL))
     rank_scale = rank_restart / (start + _LOAD_LOCAL)
+    rerun = overrides.get("script_rerun", rank_scale * _WARM_SWAP)
+    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / _GROUPS)
+    # In FT-HSDP, connecting all ranks takes 17 s on 16K GPUs, and 200 s on 98K.
+    in_place = rerun + groups * communicator + rank_scale * by_size(0, 200 - 17)
+    parts_scale = overrides.get("in_place", in_place) / in_place if in_place else 0.0
     return Costs(
         step=(step := overrides.get("step", 10.0)),
         redo=step / 2,
@@ -116,7 +146,7 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
         restart=restart,
         local_restart=scale * (_IMPORTS + start + _LOAD_LOCAL),
         rank_restart=rank_restart,
-        in_place=rank_scale * (_WARM_SWAP + by_size(17, 200)),
+        in_place=in_place,
         cold_rank=rank_scale * _SET_UP,
         fallback=0.1,
         failed_attempt=rank_restart,
@@ -130,4 +160,10 @@ def costs_at(gpus: int, replicas: int, overrides: Mapping[str, float]) -> Costs:
         local_write=10.0,
         everstep_ratio=1.03,
         megatron_ratio=1.01,
+        eager_ratio=1.1,
+        script_rerun=parts_scale * rerun,
+        communicator=parts_scale * communicator,
+        stuck_rank=30.0,
+        torchrun_timeout=600.0,
+        requeue=121.0,
     )._replace(**overrides)

@@ -91,6 +91,7 @@ class _Run:
         self._stretches, self._interruptions = [_Stretch()], 0
         self._timeline: list[tuple[float, Layout]] = []
         self._records, self._layout, self._replan_after_stall = timeline, Layout(), False
+        self._throughput = 0.0
         self._now, self._gpus_out, self._last_was_repair = 0.0, 0, False
         self._stall_cause, self._stall_end = "", 0.0
         self._unrecovered: set[Failure] = set()  # the failures since the job last trained
@@ -144,7 +145,7 @@ class _Run:
         elif not hits:
             if not job.grows(before, after):
                 return
-            self._stall_for("rejoin", job.rejoin)
+            self._stall_for("rejoin", job.pause_to_grow(before, after))
         self._stall_end += job.second_stall
         self._adopt(after)
 
@@ -161,7 +162,7 @@ class _Run:
             if self._stretches[-1].seconds:
                 self._stretches.append(_Stretch())
             return
-        self._stall_for("recovery", job.detect + costs.redo + job.recovery_from(hits))
+        self._stall_for("recovery", job.detect + costs.redo + job.recovery_from(hits, layout))
         if job.replica_restart and self._replica_back_at == inf:
             self._most_replicas = sum(count for _, count in layout.degrees) - 1
             self._replica_back_at = self._now + job.detect + job.replica_restart
@@ -181,7 +182,7 @@ class _Run:
             elif self._layout.throughput:
                 self._unrecovered.clear()
                 self._stretches[-1].seconds += end - self._now
-                self._stretches[-1].work += (end - self._now) * self._layout.throughput
+                self._stretches[-1].work += (end - self._now) * self._throughput
             else:
                 self._seconds["waiting"] += end - self._now
             self._now = end
@@ -198,7 +199,7 @@ class _Run:
         self._replan_after_stall, before, after = False, self._layout, self._possible()
         if self._last_was_repair and after.throughput:
             if self._job.grows(before, after):
-                self._stall_for("rejoin", self._job.rejoin)
+                self._stall_for("rejoin", self._job.pause_to_grow(before, after))
             elif after.throughput > before.throughput:
                 return
         self._adopt(after)
@@ -210,7 +211,7 @@ class _Run:
     def _adopt(self, layout: Layout) -> None:
         if self._records and (layout != self._layout or not self._timeline):
             self._timeline.append((self._now, layout))
-        self._layout = layout
+        self._layout, self._throughput = layout, self._job.adopt(layout)
         if not layout.throughput:
             self._stall_end = self._now
 

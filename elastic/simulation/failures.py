@@ -8,10 +8,10 @@ progress at the start.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from math import ceil, exp, log, sqrt
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from numpy.random import Generator
 
@@ -70,6 +70,15 @@ class Poisson:
         """Return the fraction of failures that take out this scope of hardware, such as one GPU."""
         own = sum(cause.weight for cause in self.causes if cause.scope is scope)
         return own / sum(cause.weight for cause in self.causes)
+
+    def repaired_in(self, hours: float) -> Self:
+        """Return the same failures on a cluster whose provider replaces hardware in this time."""
+        causes = (
+            cause._replace(median_hours=hours, sigma=0.0) if cause.median_hours else cause
+            for cause in self.causes
+        )
+        source = f"{self.source.partition('; ')[0]}; every repair takes {hours:g} h"
+        return replace(self, causes=tuple(causes), source=source)
 
     def outages(self, nodes: int, gpus: int, end: float, rng: Generator) -> Iterator[Outage]:
         """Yield random failures up to the time `end`, for a cluster of the given size."""

@@ -21,13 +21,14 @@ from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.estimates import EverstepEstimate, MegatronEstimate, rank_of
 from everstep.elastic.simulation.failures import Failure
 from everstep.elastic.simulation.layouts import (
-    Degrees,
     Layout,
     PlannedLayouts,
     megatron_cluster,
     own_loop_cluster,
 )
+from everstep.elastic.simulation.pauses import Pauses
 from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
+from everstep.elastic.snapshots.pace import WINDOW_STEPS
 
 
 class Strategy(ABC):
@@ -59,9 +60,17 @@ class Strategy(ABC):
     step_ratio = 1.0
     """The step time relative to stock Megatron."""
 
-    def recovery_from(self, hits: Collection[Failure]) -> float:
+    def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         """Return the pause after these failures are detected."""
         return self.recovery
+
+    def pause_to_grow(self, present: Layout, possible: Layout) -> float:
+        """Return the pause for switching to a better layout after a repair."""
+        return self.rejoin
+
+    def adopt(self, layout: Layout) -> float:
+        """Switch to `layout`, and return its real throughput, which a forecast may overestimate."""
+        return layout.throughput
 
     @abstractmethod
     def layout(self, replicas: int) -> Layout:
@@ -128,8 +137,7 @@ class EverstepLoop(Strategy):
 class MegatronLoop(Strategy):
     """The policy of Megatron's loop: the ranks resume from a snapshot in host memory.
 
-    Healthy ranks keep their processes, and replicas that lost a GPU may continue at a reduced TP
-    degree. Attempts that fall back to new processes are not drawn, but enter each pause as a mean.
+    Healthy ranks keep their processes, and replicas that lost GPUs may continue as guests.
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
@@ -144,37 +152,33 @@ class MegatronLoop(Strategy):
         self.restart, self.write = costs.restart, costs.write
         self._nodes = scenario.nodes
         self.has_snapshots, self.interval = scenario.snapshots, scenario.megatron_interval
-        self._costs, self._tried = costs, _share_tried_in_place(scenario)
-        self._guests: Degrees = ()
-        self.rejoin = costs.save + costs.restart
+        self._pauses, self.rejoin = Pauses(scenario), costs.save + costs.restart
+        self._shrunken_ratio = costs.eager_ratio if scenario.cuda_graphs else 1.0
+        every = scenario.snapshot_interval
+        saved = scenario.snapshot_cost * (1 - 1 / every)
         if self.has_snapshots:
-            self.step_ratio, self.rejoin = costs.megatron_ratio, self._pause(is_warm=True)
+            self.step_ratio = costs.megatron_ratio - saved
+        # A snapshot is complete a step late, and a failure comes anywhere between two of them.
+        self._repeated = (1 + (every - 1) / 2) * costs.step
+        # The first steps of each plan all get a snapshot.
+        self._first_snapshots = WINDOW_STEPS * saved * costs.step
 
-    def _pause(self, *, is_warm: bool) -> float:
-        costs = self._costs
-        in_place = costs.in_place
-        if not is_warm:
-            in_place = max(in_place, min(in_place + costs.cold_rank, costs.rank_restart))
-        attempt = in_place + costs.fallback * (costs.failed_attempt + costs.rank_restart - in_place)
-        return self._tried * attempt + (1 - self._tried) * costs.rank_restart
+    def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
+        pause = self._pauses.after_failures(hits, present, self._layouts().final)
+        return pause + self._repeated + self._first_snapshots
 
-    def recovery_from(self, hits: Collection[Failure]) -> float:
-        """Return the pause, with one more step, because a snapshot is committed a step late."""
-        costs, rules = self._costs, rules_of(self._shape)
-        if any(not hit.gpus for hit in hits):
-            return costs.step + costs.rank_restart
-        # The survivors of a DeepEP or Userbuffers group need new processes too.
-        group = self._shape.tensor * (rules.replicas_together // rules.context)
-        loses_neighbors = bool(rules.neighbors) and any(hit.gpus < group for hit in hits)
-        restarts_a_rank = any(not hit.seconds for hit in hits) and not self._scenario.spares
-        return costs.step + self._pause(is_warm=not (loses_neighbors or restarts_a_rank))
+    def pause_to_grow(self, present: Layout, possible: Layout) -> float:
+        if not self.has_snapshots:
+            return self.rejoin
+        return self._pauses.to_grow(present, possible) + self._first_snapshots
+
+    def adopt(self, layout: Layout) -> float:
+        self._pauses.adopt(layout)
+        is_shrunken = layout.gpus < self._shape.workers
+        return layout.throughput / (self._shrunken_ratio if is_shrunken else 1.0)
 
     def layout(self, replicas: int) -> Layout:
-        layout = self._layouts().final
-        # Nobody has compiled the kernels for a new guest's shapes.
-        is_warm, self._guests = set(layout.degrees[1:]) <= set(self._guests), layout.degrees[1:]
-        self.second_stall = self._pause(is_warm=is_warm) - self._pause(is_warm=True)
-        return layout
+        return self._layouts().final
 
     def grows(self, present: Layout, possible: Layout) -> bool:
         """Return whether a better layout gains enough to pause all ranks.
@@ -186,8 +190,8 @@ class MegatronLoop(Strategy):
             return possible.gpus > present.gpus
         if len(possible.degrees) > 1 and gain <= shape.rules.least_gain / shape.replicas:
             return False
-        between = self._scenario.between_failures
-        return pays(present.throughput, possible.throughput, self.rejoin, between)
+        pause, between = self.pause_to_grow(present, possible), self._scenario.between_failures
+        return pays(present.throughput, possible.throughput, pause, between)
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         """Return whether both a node and the buddy node that backs up its snapshots have failed.
@@ -199,20 +203,6 @@ class MegatronLoop(Strategy):
         lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
         is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
         return is_lost or not self.has_snapshots
-
-
-def _share_tried_in_place(scenario: Scenario) -> float:
-    """Return the share of recoveries that are tried in place.
-
-    After the second, third and any later failed attempt in a row, a job does not try in its next
-    3, 15 and 63 recoveries.
-    """
-    if not (scenario.in_place and scenario.snapshots):
-        return 0.0
-    fallback = scenario.all_costs.fallback
-    # An attempt is at least the nth failure in a row with the probability fallback ** n.
-    skipped = 3 * fallback**2 + (15 - 3) * fallback**3 + (63 - 15) * fallback**4
-    return 1 / (1 + skipped)
 
 
 class WholeReplicas(Strategy):
@@ -266,13 +256,21 @@ class Restarts(WholeReplicas):
         return True
 
 
-class InJobRestarts(Restarts):
-    """nvidia-resiliency-ext restarts from node-local checkpoints, and waits for missing nodes."""
+class FullSizeRestarts(Restarts):
+    """The job restarts only with all its replicas, so it waits for nodes when spares run out.
+
+    Under torchrun, the scheduler requeues it, and it loads the script's last checkpoint.
+    nvidia-resiliency-ext restarts it inside its allocation, from node-local checkpoints.
+    """
 
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
         super().__init__(scenario, policy)
         costs = scenario.all_costs
-        self.restart, self.write = costs.local_restart, costs.local_write
+        if policy is Policy.NVRX:
+            self.restart, self.write = costs.local_restart, costs.local_write
+        else:
+            self.detect = costs.detection(costs.torchrun_timeout)
+            self.restart, self.interval = costs.requeue + costs.restart, scenario.megatron_interval
 
     def _layout_with(self, replicas: int) -> Layout:
         return super()._layout_with(replicas) if replicas == self._shape.replicas else Layout()
@@ -316,7 +314,7 @@ def strategy(scenario: Scenario, policy: Policy) -> Strategy:
         return MegatronLoop(scenario, scenario.shape_for(policy))
     if policy in (Policy.DROP, Policy.IDEAL_DROP):
         return Dropping(scenario, policy)
-    return (InJobRestarts if policy is Policy.NVRX else Restarts)(scenario, policy)
+    return (Restarts if policy is Policy.RESTART else FullSizeRestarts)(scenario, policy)
 
 
 def why_not(scenario: Scenario, policy: Policy) -> str:

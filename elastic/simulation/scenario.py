@@ -11,8 +11,10 @@ from numpy.random import default_rng
 
 from everstep.elastic.planning.job_shape import GuestRules, JobShape, MegatronRules
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.simulation.costs import FREE, Costs, costs_at
+from everstep.elastic.simulation import groups
+from everstep.elastic.simulation.costs import FREE, HOST_SECONDS, Costs, costs_at
 from everstep.elastic.simulation.failures import DAY, PRESETS, Failure, Poisson, Scope, Trace
+from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 
 MOST_FAILURES = 2_000_000
 """The most failures in one simulated run. More would take several GB of memory."""
@@ -32,6 +34,7 @@ class Policy(StrEnum):
     RESTART = "restart"
     DROP = "drop"
     IDEAL_DROP = "drop-ideal"
+    TORCHRUN = "torchrun"
 
 
 OURS = Policy.MEGATRON, Policy.TOLERANT, Policy.EVERSTEP
@@ -70,12 +73,15 @@ class Scenario:
     single_gpu_share: float | None = None  # implies live repairs
     costs: Mapping[str, float] = field(default_factory=dict)  # these replace the published costs
     interval: float | None = None  # seconds between checkpoints; None: each policy's own
-    megatron_interval: float = 1800.0  # that of Megatron's loop; the others have the best one
+    megatron_interval: float = 1800.0  # also torchrun's; the other policies have the best one
     batch: Batch = Batch.SHRINK
     lowest_degree: int = 1  # estimates count a smaller TP group as lost
     snapshots: bool = True  # whether Megatron's loop keeps snapshots in host memory
     in_place: bool = True  # whether its healthy ranks keep their processes
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
+    snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
+    warm_spares: bool = False  # whether idle GPUs start CUDA and compile: megatron.warm_up=script
+    cuda_graphs: bool = False  # whether the job has graphs, which it loses while it is shrunken
 
     def __post_init__(self) -> None:
         source, share = self.failures, self.single_gpu_share
@@ -180,7 +186,20 @@ class Scenario:
     @property
     def all_costs(self) -> Costs:
         """The published recovery and checkpoint costs for this job size, overridden by `costs`."""
-        return costs_at(self.shape.workers, self.shape.replicas, self.costs)
+        shape = self.shape
+        return costs_at(shape.workers, shape.replicas, self.costs, groups.of_job(self.on_megatron))
+
+    @property
+    def snapshot_cost(self) -> float:
+        """The share of a step that Megatron's loop saves if it takes no snapshot of it."""
+        costs = self.all_costs
+        return max(0.0, costs.megatron_ratio - 1 - HOST_SECONDS / costs.step) if costs.step else 0.0
+
+    @property
+    def snapshot_interval(self) -> int:
+        """The steps from one snapshot to the next, as the ranks would choose them."""
+        limit, step = self.snapshot_limit, self.all_costs.step
+        return snapshot_interval(limit, self.snapshot_cost, step, self.between_failures)
 
     @property
     def on_everstep(self) -> JobShape | None:

@@ -86,7 +86,7 @@ class Trials:
 
         stride = ceil(self._peak / 4)
         best = best_of(point * stride for point in range(5))
-        while stride > max(1, PRECISION * shape.workers / scenario.host):
+        while stride > max(1, min(PRECISION * shape.workers / scenario.host, self._peak / 8)):
             stride = ceil(stride / 2)
             best = best_of((best - stride, best, best + stride))
         return best

@@ -39,6 +39,13 @@ def simulate(
         float | None,
         Option(help="Replace a preset's rate with this many failures per 1,000 node-days."),
     ] = None,
+    repair_hours: Annotated[
+        float | None,
+        Option(
+            help="Replace a preset's repair times with this many hours, such as 1 for a rented "
+            "cluster whose provider replaces failed nodes."
+        ),
+    ] = None,
     trace_nodes: Annotated[
         int,
         Option(
@@ -106,7 +113,7 @@ def simulate(
         float | None,
         Option(
             help="The number of seconds between checkpoints.",
-            show_default="the job's on Megatron's loop, and otherwise Daly's optimum",
+            show_default="the job's for Megatron's loop and torchrun, otherwise Daly's optimum",
         ),
     ] = None,
     cost: Annotated[
@@ -234,7 +241,7 @@ def simulate(
             yield item
 
     with refusing(ValueError, OSError), status:
-        source = failures_of(failures, rate, trace_nodes, trace_days, replay)
+        source = failures_of(failures, rate, trace_nodes, trace_days, replay, repair_hours)
         scenario = scenario_of(
             config,
             spare_nodes=spares if verify else spares or 0,

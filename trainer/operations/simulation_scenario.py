@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -11,10 +12,11 @@ from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.memory import FRAGMENTATION, whole_memory_problem
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
-from everstep.elastic.simulation.failures import PRESETS, Poisson, Trace
+from everstep.elastic.simulation.failures import DAY, PRESETS, Poisson, Trace
 from everstep.elastic.simulation.policies import why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
 from everstep.trainer.config.megatron import MegatronConfig
+from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.operations.failure_traces.reader import decode_trace, read_trace
@@ -23,6 +25,7 @@ STATE_BYTES_PER_GIB = 750 * 10**6
 """What the training state may take of a GPU where activations are not counted: 60 GB of 80 GiB."""
 OUTSIDE_BYTES = 4 * 2**30
 """The assumed memory of the CUDA context and NCCL."""
+LONGEST_REPAIR_HOURS = 365 * 24
 _DEEP_EP_RANKS = 8
 """The consecutive ranks that DeepEP takes for one node."""
 _SIZES = {
@@ -49,18 +52,28 @@ _LATENT = {
 
 
 def failures_of(
-    name: str, rate: float | None, nodes: int, days: float | None, replay: bool
+    name: str,
+    rate: float | None,
+    nodes: int,
+    days: float | None,
+    replay: bool,
+    repair_hours: float | None = None,
 ) -> Poisson | Trace:
     """Return the failure preset or failure trace that --failures names.
 
     Raises ValueError and OSError.
     """
+    if repair_hours is not None and not 0 < repair_hours <= LONGEST_REPAIR_HOURS:
+        raise ValueError(
+            f"--repair-hours {repair_hours:g} must be above 0, and at most {LONGEST_REPAIR_HOURS}."
+        )
     if preset := PRESETS.get(name):
         if nodes or days or replay:
             raise ValueError(
                 "--trace-nodes, --trace-days and --replay apply only to a trace. Give --failures "
                 "FILE, or remove them."
             )
+        preset = preset.repaired_in(repair_hours) if repair_hours else preset
         return preset if rate is None else replace(preset, rate=rate)
     if not Path(name).exists():
         raise ValueError(
@@ -69,6 +82,8 @@ def failures_of(
         )
     if rate is not None:
         raise ValueError("--rate: A trace has its own failure rate. Remove this option.")
+    if repair_hours is not None:
+        raise ValueError("--repair-hours: A trace has its own repair times. Remove this option.")
     text = decode_trace(Path(name).read_bytes(), name)
     return replace(read_trace(text, name, nodes, days), replayed=replay)
 
@@ -100,7 +115,6 @@ def scenario_of(
         work = 6 * shape.global_batch_size * model.sequence * model.work(model.sizes)
         step = work * shape.tensor / shape.workers / model.flops
         fields["costs"] = {"step": step, **fields.get("costs", {})}
-    every = config.checkpoint.every_seconds
     own = {
         "domain": domain,
         "hosts": domain // host,
@@ -108,14 +122,42 @@ def scenario_of(
         "spares": cluster.spare_devices if spare_nodes is None else spare_nodes * host,
         "snapshots": not config.megatron.without_snapshots,
         "in_place": not (megatron and megatron.why_new_processes),
-        "megatron_interval": every if isinstance(every, float) else LONGEST_SECONDS,
+        "snapshot_limit": config.megatron.max_snapshot_overhead,
+        "warm_spares": config.megatron.warm_up == "script",
+        "cuda_graphs": "CUDA graphs" in (config.megatron.why_not_in_place or ""),
     }
     scenario = Scenario(shape, other=other, **(own | fields))
+    step = scenario.all_costs.step
+    scenario = replace(
+        scenario,
+        costs={**_hang_costs(config, step), **scenario.costs},
+        megatron_interval=min(_between_saves(config, step), scenario.days * DAY),
+    )
     if problem := why_not(scenario, Policy.RESTART):
         raise ValueError(
             f"The job does not fit, because {problem}. Raise that limit or parallel.pipeline."
         )
     return scenario
+
+
+def _between_saves(config: RunConfig, step: float) -> float:
+    """Return the seconds between two checkpoints on Megatron's loop, or inf if it saves none."""
+    steps, seconds = config.checkpoint.every_steps, config.checkpoint.every_seconds
+    by_timer = LONGEST_SECONDS if seconds == "auto" else seconds or inf
+    return min(by_timer, steps * step if steps else inf)
+
+
+def _hang_costs(config: RunConfig, step: float) -> dict[str, float]:
+    """Return how long Megatron's loop waits for a hung step, and then for the hung rank."""
+    health, train, parallel = config.health, config.train, config.parallel
+    if not config.on_megatron_loop:
+        health = health.model_copy(update=HEALTH | health.model_dump(exclude_defaults=True))
+    # A rank's longest wait is that for one microbatch to pass through all stages and back.
+    replicas = max(1, parallel.replicas // config.megatron.context)
+    microbatches = train.global_batch_size / train.micro_batch_size / replicas
+    wait = step * min(1.0, parallel.pipeline / microbatches)
+    deadline = max(health.progress_floor_seconds, health.progress_factor * wait)
+    return {"hang": deadline + health.corroboration_seconds, "stuck_rank": health.leave_seconds}
 
 
 def _shape_on_cluster(config: RunConfig, domain: int, gpu_memory: int) -> JobShape:

@@ -20,7 +20,7 @@ from everstep.elastic.simulation.failures import Scope, Trace
 from everstep.elastic.simulation.layouts import Layout
 from everstep.elastic.simulation.scenario import TOLERANCE, Batch, Policy, Scenario
 from everstep.elastic.simulation.verify import Check, agree
-from everstep.health.formatting import duration
+from everstep.health.formatting import counted, duration
 from everstep.trainer.views.row_table import row_table
 
 NAMES = {
@@ -31,6 +31,7 @@ NAMES = {
     Policy.RESTART: "restart on the healthy nodes",
     Policy.DROP: "drop the replica, published stalls",
     Policy.IDEAL_DROP: "drop the replica, ideal stalls",
+    Policy.TORCHRUN: "torchrun with requeues",
 }
 
 
@@ -47,7 +48,7 @@ def render(
     if low := [f"{100 * value:.1f} for {key}" for key, value in found.with_low_overhead.items()]:
         overhead = scenario.all_costs.megatron_ratio - 1
         yield Text(
-            f"If snapshots cost {LOW_OVERHEAD:.1%} of a step instead of {overhead:.1%}, it would "
+            f"If a snapshot cost {LOW_OVERHEAD:.1%} of a step instead of {overhead:.1%}, it would "
             f"be {' and '.join(low)}."
         )
     if scenario.batch is Batch.SHRINK:
@@ -163,6 +164,9 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         "restart policy": "It restarts from shared storage on the healthy nodes, at once.",
         "nvrx policy": "It restarts inside the job from asynchronous node-local checkpoints. It "
         "cannot shrink, so it waits when the spares run out.",
+        "torchrun policy": "The scheduler requeues the job at its full size, and it loads the "
+        "script's last checkpoint. It too waits when the spares run out.",
+        "settings": " ".join(_settings(scenario)),
         "repairs": repairs,
         "layouts": f"Layouts {layouts}. Those of the search for spares and of other sizes "
         "above 512 GPUs are always estimated. --verify prints the error.",
@@ -174,6 +178,22 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         name: f"{value:.3g}{' s' * (name not in UNITLESS)}: {(SOURCES | given)[name]}"
         for name, value in scenario.all_costs._asdict().items()
     }
+
+
+def _settings(scenario: Scenario) -> Iterator[str]:
+    """Yield a sentence for each of the job's settings that decide what a failure costs."""
+    if scenario.snapshots:
+        every = counted(scenario.snapshot_interval, "step")
+        yield f"Snapshots are {every} apart (megatron.max_snapshot_overhead)."
+    else:
+        yield "The job takes no snapshots."
+    if scenario.snapshots and scenario.in_place:
+        when = "before" if scenario.warm_spares else "only when"
+        yield f"Spares start CUDA and compile {when} they join (megatron.warm_up)."
+    else:
+        yield "Every recovery needs new processes."
+    if scenario.cuda_graphs:
+        yield "While the job is shrunken, it runs without CUDA graphs (eager_ratio)."
 
 
 def verdict(checks: Sequence[Check]) -> Iterator[str]:
@@ -208,7 +228,7 @@ def draw(sizes: Mapping[int, Comparison], path: Path, title: str) -> None:
     from matplotlib.figure import Figure
 
     axes = (figure := Figure(figsize=(7, 4), layout="constrained")).subplots()
-    for (policy, name), marker in zip(NAMES.items(), "os^xv+d", strict=True):
+    for (policy, name), marker in zip(NAMES.items(), "os^xv+d*", strict=True):
         own = {gpus: point[policy] for gpus, point in sizes.items() if policy in point}
         means = [100 * point.paid_goodput for point in own.values()]
         margins = [100 * point.paid_margin for point in own.values()]

@@ -124,7 +124,7 @@ class Communicator:
         try:
             if not self._thread:
                 self._links.meet(self._store, deadline)
-                start_costs.charge_communicator(self._size, self._aborted)
+                start_costs.charge_communicator(self._links.name, self._size, self._aborted)
                 self._thread = threading.Thread(target=self._run, name="NCCL", daemon=True)
                 self._thread.start()
             self._links.connect(*missing, deadline)

@@ -44,17 +44,17 @@ class Links:
     def __init__(self, rank, size):
         self._rank, self._size = rank, size
         self._outgoing, self._incoming, self._unclaimed = {}, {}, {}
-        self._name = self._listener = None
+        self.name = self._listener = None
         self._interrupted, self._interrupter = socket.socketpair()
 
     def meet(self, store, deadline):
         """Wait for all ranks. As with NCCL's unique id, only rank 0 writes to the store."""
-        self._name = uuid.uuid4().hex if self._rank == 0 else store.get("id").decode()
+        self.name = uuid.uuid4().hex if self._rank == 0 else store.get("id").decode()
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(self._address(self._rank))
         self._listener.listen(socket.SOMAXCONN)
         if self._rank == 0:
-            store.set("id", self._name)
+            store.set("id", self.name)
             others = {("bootstrap", peer) for peer in range(1, self._size)}
             self.connect((), others, deadline)
             self.connect(others, (), deadline)
@@ -129,7 +129,7 @@ class Links:
             each.close()
 
     def _address(self, rank):
-        return f"\0emulated-nccl-{self._name}-{rank}"
+        return f"\0emulated-nccl-{self.name}-{rank}"
 
     def _accept(self, deadline):
         self._poll({self._listener}, (), deadline)

@@ -11,6 +11,7 @@ from statistics import fmean, stdev, variance
 
 import pytest
 
+from benchmarks.goodput import on_cluster
 from benchmarks.published import devices_out
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.engine import simulate
@@ -81,6 +82,12 @@ def test_gpus_out_on_average_and_from_the_first_moment():
     assert_mean([over_time(scenario, seed, 1) for seed in SEEDS], expected, 0.05 * expected)
     at_first = [devices_out(scenario, scenario.draw(seed))[0][1] for seed in SEEDS]
     assert_mean(at_first, expected, 0.1 * expected)
+
+
+def test_stratified_failures_have_the_same_downtime_with_little_spread():
+    scenario = on_cluster(Scenario(job(1024)), 1024, PRESETS["llama3"], failures=500)
+    expected = 1024 * (1 - exp(-3.79 / 1000 * 356 / 419 * 132.8 / 24))
+    assert_mean([over_time(scenario, seed, 1) for seed in range(20)], expected, 0.01 * expected)
 
 
 def test_outages_under_way_at_the_start_last_as_in_the_steady_state():

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from everstep.elastic.simulation.costs import FREE
+from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.simulation.costs import FREE, HOST_SECONDS
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Failure
 from everstep.elastic.simulation.policies import layout_after
@@ -64,20 +65,71 @@ def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause,
     assert (at, layout.throughput) == (rejoins_at, 1)
 
 
+PAUSES = FREE | {"in_place": 70, "communicator": 10, "cold_rank": 150, "rank_restart": 300}
+
+
+def pauses(*failures, costs=PAUSES, **fields):
+    scenario = replace(JOB, costs=costs, **fields)
+    return simulate(scenario, failures, [Policy.MEGATRON])[Policy.MEGATRON].seconds
+
+
 @pytest.mark.parametrize(
-    ("failure", "spares", "fallback", "seconds"),
+    ("failure", "fields", "seconds"),
     [
-        pytest.param(NODE_OUT, 8, 0, 30, id="a warm spare"),
-        pytest.param(Failure(1000, 0, 1, 0), 0, 0, 130, id="one new process"),
-        pytest.param(Failure(1000, 0, 0, 0), 8, 0, 200, id="every rank dies"),
-        # An attempt takes 45 s on average, and 0.9 % of the recoveries make none.
-        pytest.param(NODE_OUT, 8, 0.05, 46.4, id="some attempts fall back"),
+        pytest.param(NODE_OUT, {"spares": 8, "warm_spares": True}, 70, id="a warm spare"),
+        pytest.param(NODE_OUT, {"spares": 8}, 70 + 150, id="a spare that has only imported"),
+        pytest.param(NODE_OUT, {}, 70 - 0.9 * 20, id="replicas keep two groups unless they hung"),
+        pytest.param(Failure(1000, 0, 1, 0), {}, 106 + 70 + 150, id="a new worker tests its GPU"),
+        pytest.param(Failure(1000, 0, 0, 0), {"spares": 8}, 300, id="every rank dies"),
     ],
 )
-def test_pause_of_a_recovery_in_place(failure, spares, fallback, seconds):
-    costs = {"in_place": 30, "cold_rank": 100, "rank_restart": 200, "fallback": fallback}
-    result = play(Policy.MEGATRON, failure, spares=spares, failed_attempt=130, **costs)
-    assert result.seconds["recovery"] == pytest.approx(seconds, abs=0.2)
+def test_pause_of_a_recovery_in_place(failure, fields, seconds):
+    assert pauses(failure, **fields)["recovery"] == pytest.approx(seconds)
+
+
+def test_attempts_that_fall_back_lengthen_the_mean_pause():
+    """An attempt takes 45 s on average, and 0.9 % of the recoveries make none."""
+    costs = FREE | {"in_place": 30, "rank_restart": 200, "fallback": 0.05, "failed_attempt": 130}
+    assert pauses(NODE_OUT, spares=8, costs=costs)["recovery"] == pytest.approx(46.4, abs=0.2)
+
+
+@pytest.mark.parametrize(("warm_spares", "seconds"), [(False, 220), (True, 70)])
+def test_repaired_node_is_as_warm_as_a_spare(warm_spares, seconds):
+    assert pauses(NODE_OUT, warm_spares=warm_spares)["rejoin"] == seconds
+
+
+def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
+    shape = megatron_twin(job(512, stages=2)).with_megatron(guests=GuestRules(()))
+    first, bug, second = Failure(1000, 0, 8, DAY), Failure(3000, 0, 0, 0), Failure(5000, 16, 8, DAY)
+
+    def pause_after(*earlier):
+        both = pauses(*earlier, second, shape=shape)["recovery"]
+        return both - pauses(*earlier, shape=shape)["recovery"]
+
+    assert (pause_after(first), pause_after(first, bug)) == (70, 220)
+
+
+@pytest.mark.parametrize(("limit", "every"), [(None, 1), ("auto", 6), (0.001, 20)])
+def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every):
+    costs = FREE | {"step": 10, "megatron_ratio": 1.02}
+    seconds = pauses(NODE_OUT, costs=costs, spares=8, snapshot_limit=limit)
+    snapshot = 0.2 - HOST_SECONDS
+    added = 10 * seconds["overhead"] / seconds["training"]
+    assert added == pytest.approx(HOST_SECONDS + snapshot / every)
+    assert seconds["recovery"] == pytest.approx(5 * (every + 1) + snapshot * (20 - 20 / every))
+
+
+@pytest.mark.parametrize(("spares", "speed"), [(8, 1), (0, 16 / 17 / 1.25)])
+def test_job_lacks_its_cuda_graphs_only_while_it_is_shrunken(spares, speed):
+    seconds = pauses(NODE_OUT, costs=FREE | {"eager_ratio": 1.25}, spares=spares, cuda_graphs=True)
+    assert seconds["degraded"] == pytest.approx(5000 * (1 - speed))
+
+
+def test_torchrun_is_requeued_at_full_size_from_the_scripts_last_checkpoint():
+    failure, costs = Failure(4000, 0, 8, 5000), {"restart": 300, "requeue": 100}
+    seconds = play(Policy.TORCHRUN, failure, spares=8, torchrun_timeout=600, **costs).seconds
+    assert (seconds["restart"], seconds["redone"]) == (60 + 400, 4000 - 2 * 1800)
+    assert play(Policy.TORCHRUN, failure, **costs).seconds["waiting"] == 5000
 
 
 def test_job_that_rules_out_a_recovery_in_place_restarts_all_ranks():

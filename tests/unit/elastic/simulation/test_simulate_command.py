@@ -2,6 +2,7 @@
 
 import json
 import re
+from argparse import Namespace
 from pathlib import Path
 
 import pytest
@@ -14,9 +15,11 @@ from everstep.elastic.simulation.scenario import Scenario
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 
 EXAMPLE = Path(DEMO).with_name("llama-3.1-70b.yaml")
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"
+GRAPHS = why_not_in_place(Namespace(cuda_graph_impl="local"))
 TP8 = "--set=parallel.tensor=8", "--set=parallel.pipeline=4", "--set=parallel.virtual_pipeline=1"
 
 
@@ -37,7 +40,7 @@ def test_json_accounts_for_all_time_and_depends_only_on_the_seed():
     assert found["policies"] != answer("--cost", "restart=600", "--seed", 3)["policies"]
     assert list(found["policies"]) == [
         *("megatron-loop", "megatron-tolerant", "everstep-loop"),
-        *("nvrx", "restart", "drop", "drop-ideal"),
+        *("nvrx", "restart", "drop", "drop-ideal", "torchrun"),
     ]
     restart = found["policies"]["restart"]
     for name, each in found["policies"].items():
@@ -122,7 +125,9 @@ def test_a_job_whose_mirrors_do_not_fit_is_simulated_without_everstep_s_loop():
     assert "above cluster.device_memory_bytes" in found["cannot_run"]["everstep-loop"]
 
 
-def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
+@pytest.fixture
+def job(tmp_path):
+    """The file of a script's job, which saves every three steps."""
     (script := tmp_path / "pretrain.py").touch()
     model = {"layers": 2, "hidden": 64, "heads": 4, "query_groups": 4, "head_channels": 16}
     model |= {"ffn": 128, "vocabulary": 256, "head_parameters": 2048, "group_parameters": 2048}
@@ -135,9 +140,47 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
     }
     tree = job_settings(Script(str(script), (), 64), Flags(settings, [], (), ()), {})
     (job := tmp_path / "job.yaml").write_text(yaml.safe_dump(tree | {"cluster": {"nodes": 8}}))
+    return job
+
+
+@pytest.mark.parametrize(
+    ("steps", "timer", "seconds"),
+    [(500, "null", 5000), (500, "auto", 1800), (500, 20, 20), (10**6, "null", 30 * 86400)],
+)
+def test_script_saves_at_its_own_interval_under_everstep_and_torchrun(job, steps, timer, seconds):
+    saves = f"--set=checkpoint.every_steps={steps}", f"--set=checkpoint.every_seconds={timer}"
+    found = answer("--cost", "step=10", *saves, job=job)["policies"]
+    assert found["megatron-loop"]["checkpoint_interval"] == seconds
+    assert found["torchrun"]["checkpoint_interval"] == seconds
+
+
+@pytest.mark.parametrize(
+    ("option", "label", "words"),
+    [
+        ("--set=megatron.max_snapshot_overhead=0.001", "settings", "10 steps apart"),
+        ("--set=megatron.max_snapshot_overhead=null", "settings", "1 step apart"),
+        ("--set=megatron.warm_up=script", "settings", "compile before they join"),
+        ("--set=megatron.recovery=restart", "settings", "needs new processes"),
+        (f"--set=megatron.why_not_in_place={GRAPHS}", "settings", "without CUDA graphs"),
+        ("--set=health.progress_floor_seconds=200", "hang", "203 s"),
+        ("--cost=step=320", "hang", "103 s"),
+    ],
+)
+def test_assumptions_follow_the_jobs_settings(job, option, label, words):
+    assert words in answer("--cost=step=10", "--rate=0", option, job=job)["assumptions"][label]
+
+
+def test_rented_cluster_replaces_each_failed_node_in_the_given_time(job):
+    found = answer("--repair-hours", 2, "--spares", 0, "--days", 3000, job=job)
+    waiting = 8 * 3.79 / 1000 * 0.85 * 2 / 24
+    assert found["policies"]["torchrun"]["lost"]["waiting"] == pytest.approx(waiting, rel=0.2)
+    assert found["assumptions"]["source"].endswith("GPUs; every repair takes 2 h")
+
+
+def test_job_of_megatrons_loop_is_simulated_on_both_loops(job):
     options = "--failures", "ntp-paper", "--rate", 50
     found = answer(*options, job=job)["policies"]
-    assert len(found) == 7
+    assert len(found) == 8
     assert found["megatron-loop"]["rollbacks"] == 0 < found["megatron-loop"]["interruptions"]
     bare = answer(*options, "--set", "megatron.snapshots=false", job=job)["policies"]
     assert bare["megatron-loop"]["rollbacks"] > 0
@@ -152,6 +195,9 @@ def test_a_job_of_megatron_s_loop_is_simulated_on_both_loops(tmp_path):
         ("--rate nan", "--rate nan must be 0 or more"),
         ("--rate 1e9", "Lower --days or --rate"),
         ("--rate 1e4 --up-to 131072", "Lower --days or --rate"),
+        ("--repair-hours 0", "--repair-hours 0 must be above 0"),
+        ("--repair-hours nan", "--repair-hours nan must be above 0"),
+        ("--failures . --repair-hours 1", "A trace has its own repair times"),
         ("--days 0", "--days 0 must be above 0"),
         ("--interval inf", "--interval inf must be above 0"),
         ("--single-gpu-share 64", "must be from 0 to 0.85, because 15% of these failures"),

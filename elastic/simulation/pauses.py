@@ -1,0 +1,112 @@
+"""How long Megatron's loop pauses to get from one layout to the next. Pure.
+
+All ranks wait for the slowest. One that joins a replica connects all its groups in turn, so the
+communicators that the others keep save time only if the job just shrinks. If it is also cold, which
+means that it must start CUDA and compile, the pause is about as long as a restart of all ranks.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.simulation import groups
+from everstep.elastic.simulation.costs import COMPILING, HANGS
+from everstep.elastic.simulation.failures import Failure
+from everstep.elastic.simulation.layouts import Layout
+from everstep.elastic.simulation.scenario import Scenario
+
+
+class Pauses:
+    """The pauses of one simulated job, in seconds, without detection and repeated steps.
+
+    Hangs and attempts that fall back to new processes are not drawn, but enter each as a mean.
+    """
+
+    def __init__(self, scenario: Scenario) -> None:
+        self._scenario, self._shape = scenario, scenario.on_megatron
+        self._costs, self._tried = scenario.all_costs, _share_tried_in_place(scenario)
+        self._groups = groups.of_job(self._shape)
+        self._warm = 0
+        """The number of GPUs whose process has trained, including those of dropped replicas."""
+
+    def adopt(self, layout: Layout) -> None:
+        """Record that the job now runs in this layout."""
+        self._warm = max(self._warm, layout.gpus) if layout.gpus else 0
+
+    def after_failures(self, hits: Collection[Failure], before: Layout, after: Layout) -> float:
+        """Record the loss of the processes that `hits` end, and return the pause."""
+        costs, rules = self._costs, rules_of(self._shape)
+        if any(not hit.gpus for hit in hits):
+            self._warm = 0
+            return costs.rank_restart
+        lost = sum(hit.gpus for hit in set(hits))
+        self._warm -= lost
+        # The survivors of a DeepEP or Userbuffers group need new processes too.
+        group = self._shape.tensor * (rules.replicas_together // rules.context)
+        loses_neighbors = bool(rules.neighbors) and any(hit.gpus < group for hit in hits)
+        awaits_worker = any(not hit.seconds for hit in hits) and not self._scenario.spares
+        is_cold = loses_neighbors or awaits_worker or self._takes_cold_gpus(after)
+        in_place = self._in_place(before, after, is_cold=is_cold) + HANGS * costs.stuck_rank
+        if not is_cold and after.gpus <= before.gpus - lost:
+            # No communicator survives a hang.
+            in_place -= (1 - HANGS) * self._kept_groups(before, after) * costs.communicator
+        # A new worker tests its GPU, in a CUDA context of its own, before the plan is made.
+        gpu_test = awaits_worker * (1 - COMPILING) * costs.cold_rank
+        return gpu_test + self._with_fallbacks(max(0.0, in_place))
+
+    def to_grow(self, before: Layout, after: Layout) -> float:
+        """Return the pause for taking repaired GPUs back."""
+        is_cold = self._takes_cold_gpus(after)
+        return self._with_fallbacks(self._in_place(before, after, is_cold=is_cold))
+
+    def _takes_cold_gpus(self, layout: Layout) -> bool:
+        return layout.gpus > self._warm and not self._scenario.warm_spares
+
+    def _in_place(self, before: Layout, after: Layout, *, is_cold: bool) -> float:
+        """Return the time of a successful attempt in which some rank connects all its groups."""
+        costs, seconds = self._costs, self._costs.in_place
+        if is_cold:
+            seconds += costs.cold_rank
+        elif any(degree < self._shape.tensor for degree, _ in self._new_guests(before, after)):
+            seconds += COMPILING * costs.cold_rank
+        link = costs.communicator * bool(after.degrees[1:])
+        # A new process runs the script for the first time while the others run it again.
+        return link + max(costs.in_place, min(seconds, costs.rank_restart))
+
+    def _kept_groups(self, before: Layout, after: Layout) -> int:
+        """Return how many fewer groups than usual the slowest rank connects, if no GPU joins."""
+        if not 0 < (full := _full_replicas(after)) < _full_replicas(before):
+            return 0  # The GPUs of a guest may have filled the gap.
+        connected = groups.across_replicas(self._shape, full)
+        for degree, stages in self._new_guests(before, after):
+            connected = max(connected, 1 + groups.inside_replica(self._shape, degree, stages))
+        return self._groups - connected
+
+    def _new_guests(self, before: Layout, after: Layout) -> list[tuple[int, int]]:
+        new = Counter(dict(after.degrees[1:])) - Counter(dict(before.degrees[1:]))
+        return [(d, self._shape.stages) for d in new]
+
+    def _with_fallbacks(self, in_place: float) -> float:
+        costs = self._costs
+        attempt = in_place + costs.fallback * (costs.failed_attempt + costs.rank_restart - in_place)
+        return self._tried * attempt + (1 - self._tried) * costs.rank_restart
+
+
+def _full_replicas(layout: Layout) -> int:
+    return sum(n for _, n in layout.degrees[:1])
+
+
+def _share_tried_in_place(scenario: Scenario) -> float:
+    """Return the share of recoveries that are tried in place.
+
+    After the second, third and any later failed attempt in a row, a job does not try in its next
+    3, 15 and 63 recoveries.
+    """
+    if not (scenario.in_place and scenario.snapshots):
+        return 0.0
+    fallback = scenario.all_costs.fallback
+    # An attempt is at least the nth failure in a row with the probability fallback ** n.
+    skipped = 3 * fallback**2 + (15 - 3) * fallback**3 + (63 - 15) * fallback**4
+    return 1 / (1 + skipped)
