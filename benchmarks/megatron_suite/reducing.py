@@ -73,7 +73,8 @@ def _reduction(case: Case, checkout: Path) -> Reduction:
     tensor, guests = config.parallel.tensor, config.megatron.guests
     if not outcome.guests:
         return Reduction(NO_GUEST, guests.why_not or outcome.why_no_guest or _WHOLE_CONTEXT)
-    lacks_one = outcome.guests[0].ranks == tensor * config.megatron.replicas_together - 1
+    guest = outcome.guests[0]
+    lacks_one = guest.replicas * guest.degree >= tensor * config.megatron.replicas_together - 1
     if lacks_one or tensor - 1 in guests.degrees:
         return Reduction(CLOSE)
     return Reduction(SMALLER, guests.why_no_other_degrees or _WHOLE_CONTEXT)

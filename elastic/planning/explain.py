@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
-from everstep.elastic.planning.placement import Row
+from everstep.elastic.planning.placement import Row, stages_in
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.topology import Assignment, changed_coordinates
 from everstep.health.events import DeviceId
@@ -79,16 +79,19 @@ def explain_change(
     without a position.
     """
     old, new = changed_coordinates(before, rows)
-    # A slot is active in all stages or in none, so one of its positions represents all of them.
-    lost = sorted({place.slot_ref for place in old.keys() - new.keys()})
-    gained = sorted({place.slot_ref for place in new.keys() - old.keys()})
+    # A slot is active in all stages of its replica or in none, so the first represents them.
+    lost = sorted(place.slot_ref for place in old.keys() - new.keys() if not place.stage)
+    gained = sorted(place.slot_ref for place in new.keys() - old.keys() if not place.stage)
+    resized = sorted({place.replica for place in old.keys() ^ new.keys()} & rows.keys())
+    # A guest may also trade TP ranks for pipeline stages.
+    shortened = [r for r in resized if len(rows[r]) < len(before.get(r, ()))]
     dropped = sorted(before.keys() - rows.keys())
     swapped = {p for p in new if p in old and old[p].device != new[p].device}
     if dropped:
         action = Action.DROP_REPLICA
-    elif lost:
+    elif lost or shortened:
         action = Action.REDUCE_TP
-    elif gained:
+    elif resized:
         action = Action.GROW_TP
     elif swapped:
         action = Action.SWAP_SPARE
@@ -102,12 +105,11 @@ def explain_change(
         place.slot_ref for place, member in new.items() if member.device == preferred.get(place)
     }
     away = [p for p in sorted(new) if new[p].device != preferred.get(p) or p in swapped]
-    resized = sorted({ref.replica for ref in (*lost, *gained)} & rows.keys())
     parts = [
         *few(f"{slot_name(ref)} is vacant" for ref in lost if ref.replica in rows),
         *few(f"{slot_name(ref)} returned" for ref in gained if ref in home),
         *few(away, lambda place: _arrival(place, new[place].device, came_from.get(new[place]))),
-        *few(f"replica {r} changes to TP{len(rows[r]) // stages}" for r in resized),
+        *few(f"replica {r} changes to {_sizes(rows[r], before.get(r), stages)}" for r in resized),
         *few(f"replica {replica} is dropped" for replica in dropped),
     ]
     if idle:
@@ -115,10 +117,21 @@ def explain_change(
     return action, ", ".join(parts)
 
 
+def _sizes(row: Row, before: Row | None, usual_stages: int) -> str:
+    stages = stages_in(row)
+    is_usual = stages == stages_in(before or row) == usual_stages
+    return f"TP{len(row) // stages}" + ("" if is_usual else f" x PP{stages}")
+
+
 def _arrival(place: Coordinate, device: DeviceId, old: Coordinate | None) -> str:
     if old is None:
         return f"{device} takes {place}"
     return f"{device} moves from {old} to {place}"
+
+
+def recomputing(layers: int) -> str:
+    """Return a remark on the activation recomputation that a plan adds, or "" if it adds none."""
+    return f" (recomputing {counted(layers, 'layer')} per GPU)" if layers else ""
 
 
 def few(parts: Iterable[T], words: Callable[[T], str] = str) -> Iterator[str]:

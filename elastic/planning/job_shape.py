@@ -104,6 +104,8 @@ class GuestRules:
     always: bool = False
     """Whether every possible reduced-TP guest replica runs, even if the job is estimated to be
     faster without it."""
+    why_same_stages: str = ""
+    """The reason why a guest cannot have fewer pipeline stages than the job, if there is one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +135,9 @@ class MegatronRules:
     microbatch_group: int = 0
     """The microbatches that a virtual pipeline stage runs in a row; 0 without virtual stages."""
     keeps_microbatch_group: bool = False
-    """Whether plans may use no other group, because a larger one has run out of memory."""
+    """Whether plans may use no other group, because a larger one has failed."""
+    why_no_recomputation: str = ""
+    """The reason why plans may not add activation recomputation, if there is one."""
     guests: GuestRules | None = None
     """The rules for reduced-TP guest replicas. With None, replicas that lose a GPU are dropped
     (`why_no_guests`)."""

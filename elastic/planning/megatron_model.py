@@ -12,6 +12,27 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.ntp.padded.padding import Sizes, padded, padded_vocabulary
+from everstep.ntp.padded.pipelines import layers_per_rank
+
+
+class GuestSize(NamedTuple):
+    """The parallel sizes of a guest: its replicas, and their TP degree and pipeline."""
+
+    replicas: int
+    degree: int
+    stages: int
+    chunks: int = 1
+    """The virtual stages of each pipeline stage."""
+
+    @property
+    def gpus(self) -> int:
+        """The number of its ranks."""
+        return self.replicas * self.degree * self.stages
+
+    @property
+    def bubble(self) -> float:
+        """The time that its pipeline takes to fill and to drain, in its own microbatches."""
+        return (self.stages - 1) / self.chunks
 
 
 class Parameters(NamedTuple):
@@ -30,6 +51,11 @@ class Load(NamedTuple):
     recomputed: float = 0.0
     """The activations that the backward pass recomputes at one time."""
     logits: float = 0.0
+    layers: int = 1
+    whole_layer: float = 0.0
+    """All activations of one layer."""
+    layer_input: float = 0.0
+    """What a layer keeps if it is recomputed."""
 
     @classmethod
     def unknown(cls, relative: float) -> Load:
@@ -104,9 +130,9 @@ class MegatronModel:
         work += self.expert_layers * self.routed(sizes) * self._expert(sizes)
         return work * self.stretch(sizes) / sizes.tensor
 
-    def parameters(self, sizes: Sizes, stages: int) -> Parameters:
+    def parameters(self, sizes: Sizes, stages: int, chunks: int = 1) -> Parameters:
         """Return the parameter counts of one rank in the largest pipeline stage."""
-        share = -(-self.layers // stages) / self.layers
+        share = layers_per_rank(self.layers, stages, chunks) / self.layers
         embeddings = 2 if self.untied_output and stages == 1 else 1
         dense = (share * self._divided(sizes) + embeddings * self._embedding(sizes)) / sizes.tensor
         dense += share * self.layers * self.latent_parameters
@@ -125,21 +151,23 @@ class MegatronModel:
         dense, experts = self._copies(replicas)
         return self.optimizer_instances * (held.dense / dense + held.experts / experts)
 
-    def load(self, sizes: Sizes, stages: int) -> Load:
+    def load(self, sizes: Sizes, stages: int, chunks: int = 1) -> Load:
         """Return the parameters and activations of one rank."""
         everything = self._activations(sizes, ())
         selected, share = self._activations(sizes, self.recomputed_modules), self.recomputed_share
         kept = share * self._hidden_state(sizes) + (1 - share) * selected
         tokens = self.sequence * self.stretch(sizes)
         logits = tokens * self._embedding(sizes) / self.hidden / sizes.tensor
+        layers, size = layers_per_rank(self.layers, stages, chunks), tokens * self.weight_bytes
         return Load(
-            self.parameters(sizes, stages),
-            kept=tokens * self.weight_bytes * kept * -(-self.layers // stages),
-            recomputed=tokens
-            * self.weight_bytes
-            * (everything if share else everything - selected),
+            self.parameters(sizes, stages, chunks),
+            kept=size * kept * layers,
+            recomputed=size * (everything if share else everything - selected),
             # The loss makes a copy in float32.
             logits=logits * (self.weight_bytes + 4),
+            layers=layers,
+            whole_layer=size * everything,
+            layer_input=size * self._hidden_state(sizes),
         )
 
     def _activations(self, sizes: Sizes, recomputed: tuple[str, ...]) -> float:
@@ -188,9 +216,10 @@ class MegatronModel:
 
 
 @lru_cache(maxsize=4096)
-def load_of(model: MegatronModel, stages: int, guest: tuple[int, int] | None) -> Load:
-    """Return the load of a rank in a `guest` (replicas, TP degree), or else in a full replica."""
+def load_of(model: MegatronModel, stages: int, guest: GuestSize | None) -> Load:
+    """Return the load of a rank in a `guest`, or else in a full replica, which has `stages`."""
     if guest is None:
         return model.load(model.sizes, stages)
-    replicas, degree = guest
-    return model.load(padded(model.sizes, degree, replicas), stages)
+    sizes = padded(model.sizes, guest.degree, guest.replicas)
+    # The script's own virtual stages are taken to be balanced.
+    return model.load(sizes, guest.stages, guest.chunks if guest.stages < stages else 1)

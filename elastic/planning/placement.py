@@ -463,6 +463,11 @@ def _effort(free: _Free, place: Coordinate) -> tuple[int, Member]:
     return (0 if alike else 2), free.member
 
 
+def stages_in(row: Row) -> int:
+    """Return the number of pipeline stages of a replica that has all its workers."""
+    return row[-1].coordinate.stage + 1
+
+
 def layout_of(
     shape: JobShape, source: ParallelLayout | None, placement: Placement
 ) -> ParallelLayout:

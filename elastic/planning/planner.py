@@ -157,11 +157,7 @@ class Planner(ABC):
 
     def newcomers(self, situation: Situation, present: Plan) -> tuple[Member, ...]:
         """Return the idle workers that a new plan would use, if such a plan pays off."""
-        shape = self.shape
-        if (
-            sum(replica.degree for replica in present.layout.replicas)
-            == shape.tensor * shape.replicas
-        ):
+        if len(present.placement) == self.shape.workers:
             return ()
         if self._has_one_copy(present) and situation.quarantined:
             copies, found = self._placed_newcomers(situation.without_quarantine(), present)

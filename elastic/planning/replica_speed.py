@@ -58,7 +58,7 @@ class ReplicaSpeeds:
         attempt = (report.generation, report.step)
         seconds = steps.setdefault(attempt, {})
         seconds[report.member] = report.compute_seconds
-        if len(seconds) < layout.degree * plan.stages:
+        if len(seconds) < layout.degree * plan.stages_of(layout.replica):
             return
         # Missing reports of earlier steps are unlikely to arrive, because their ranks are gone.
         self._seconds[report.replica] = {key: steps[key] for key in steps if key > attempt}

@@ -35,8 +35,8 @@ def kinds_of_work(planner: Planner, plan: Plan) -> dict[DeviceId, Hashable]:
     for layout, samples in zip(plan.layout.replicas, planner.roles(plan), strict=True):
         if plan.guest_of(layout.replica) is not None:
             # Guests time an attention call, which padding makes equal on all ranks of a TP degree.
-            row = plan.rows[layout.replica]
-            kinds |= {member.device: ("guest", at.stage, layout.degree) for at, member in row}
+            row, sizes = plan.rows[layout.replica], (layout.degree, plan.stages_of(layout.replica))
+            kinds |= {member.device: ("guest", at.stage, *sizes) for at, member in row}
             continue
         shards = None if layout.degree == shape.tensor else layout.replica
         for (_, stage, slot), member in plan.rows[layout.replica]:

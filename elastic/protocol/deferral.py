@@ -1,8 +1,11 @@
-"""How many microbatches each step on Megatron's loop leaves to the next (train.batch_tolerance).
+"""The batch size of each step on Megatron's loop, under train.batch_tolerance.
 
-A plan defers the same number in all steps, with one exception. A step that is repeated to check a
-recovery, or to find the cause of a NaN, must have the samples of its first attempt. So that step,
-and those that lead to it, keep the batches that they had under the previous plan.
+A plan has two sizes that its replicas can share without waiting for each other, one below the
+global batch and one above it. Smaller steps defer samples until these suffice for a larger step,
+which catches up. The choice follows from Megatron's consumed samples, so it needs no state.
+
+A step that is repeated to check a recovery, or to find the cause of a NaN, must have the samples of
+its first attempt. So that step, and those that lead to it, keep the sizes of the previous plan.
 """
 
 from __future__ import annotations
@@ -12,30 +15,45 @@ from typing import NamedTuple
 from everstep.elastic.protocol.snapshots import SnapshotPlan
 
 
-class Deferral(NamedTuple):
-    """The microbatches by which a plan's steps fall short of the job's largest global batch."""
+class TwoSizes(NamedTuple):
+    """The microbatches by which steps fall short of the global batch, or exceed it."""
 
-    usual: int = 0
-    before: tuple[tuple[int, int], ...] = ()
-    """The exceptions in order, each with its last step and its number of microbatches."""
+    deferred: int = 0
+    caught_up: int = 0
+
+    def change(self, lag: int, later_steps: int) -> int:
+        """Return what a step adds to the global batch, if earlier ones have deferred `lag`."""
+        if lag >= self.caught_up:
+            return self.caught_up
+        can_catch_up_later = lag + self.deferred <= later_steps * self.caught_up
+        return -self.deferred if can_catch_up_later else lag
+
+
+class Deferral(NamedTuple):
+    """The batch sizes of a plan's steps."""
+
+    usual: TwoSizes = TwoSizes()
+    before: tuple[tuple[int, TwoSizes], ...] = ()
+    """The exceptions in order, each with its last step."""
 
     @classmethod
     def of(cls, plan: SnapshotPlan) -> Deferral:
         """Return what a plan defers."""
-        return cls(plan.deferred, plan.deferred_before)
+        before = tuple((last, TwoSizes(*sizes)) for last, *sizes in plan.deferred_before)
+        return cls(TwoSizes(plan.deferred, plan.caught_up), before)
 
     @property
     def is_exact(self) -> bool:
-        """Whether every step has its whole batch."""
-        return not (self.usual or self.before)
+        """Whether every step has exactly the global batch."""
+        return not (self.usual.deferred or self.before)
 
-    def at(self, step: int) -> int:
-        """Return the number of microbatches that a step defers."""
-        return next((count for last, count in self.before if step <= last), self.usual)
+    def at(self, step: int) -> TwoSizes:
+        """Return the sizes that a step chooses from."""
+        return next((sizes for last, sizes in self.before if step <= last), self.usual)
 
     def repeating(self, earlier: Deferral, first: int, last: int) -> Deferral:
         """Give the steps from `first` to `last` the batches that they had in an `earlier` plan."""
         ends = [*(end for end, _ in earlier.before if end < last), last]
         before = tuple((end, earlier.at(end)) for end in ends if end >= first)
-        differs = any(count != self.usual for _, count in before)
+        differs = any(sizes != self.usual for _, sizes in before)
         return self._replace(before=before if differs else ())

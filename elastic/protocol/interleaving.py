@@ -1,9 +1,10 @@
 """The numbers of microbatches that Megatron's interleaved pipeline schedule can run.
 
-Each virtual stage runs a group of microbatches in a row (`microbatch_group_size_per_vp_stage`).
-Megatron rejects a group that is shorter than the pipeline, including the last one. With its default
-group of PP, the count must therefore be a multiple of PP. Other counts need another group, such as
-13 for 25 microbatches at PP8, and a larger group keeps more activations in memory.
+Each virtual stage runs a group of microbatches in a row (`microbatch_group_size_per_vp_stage`), and
+no group may be shorter than the pipeline. With Megatron's default group of PP, the count must
+therefore be a multiple of PP. Other counts need larger groups, of which the largest decides how
+many activations stay in memory. So everstep lets groups differ, and runs 25 microbatches at PP8 as
+9 + 8 + 8, where Megatron would need 13 + 12.
 
 The planner and the ranks both use these rules.
 """
@@ -27,9 +28,9 @@ class Interleaving(NamedTuple):
     """The largest group that fits into memory, or 0 if only the script's own may be used."""
 
     def group_for(self, count: int) -> int:
-        """Return the group with which to run `count` microbatches, or 0 if there is none.
+        """Return the largest group with which `count` microbatches run, or 0 if they cannot.
 
-        The script's own comes first, then smaller ones, and then the least that memory must add.
+        That is the script's own if Megatron accepts it, and otherwise the smallest possible.
         """
         return _group_for(self, count) if self.group else 0
 
@@ -49,7 +50,24 @@ class Interleaving(NamedTuple):
 @lru_cache(maxsize=4096)
 def _group_for(interleaving: Interleaving, count: int) -> int:
     stages, own, largest = interleaving
-    groups = [max(own, stages)]
-    if largest:
-        groups += [*reversed(range(stages, own)), *range(own + 1, min(largest, count) + 1)]
-    return next((group for group in groups if is_valid_group(group, count, stages)), 0)
+    own = max(own, stages)
+    if is_valid_group(own, count, stages):
+        return own
+    if not largest or count < stages:
+        return 0
+    smallest = -(-count // (count // stages))
+    return smallest if smallest <= max(own, largest) else 0
+
+
+def forward_order(count: int, chunks: int, stages: int, group: int) -> list[tuple[int, int]]:
+    """Return the microbatch and the virtual stage of each forward pass of a pipeline rank.
+
+    Groups have `group` microbatches, as long as that leaves `stages` for each later one. Wherever
+    Megatron accepts the group, this is its own order.
+    """
+    order, first = list[tuple[int, int]](), 0
+    for later in reversed(range(-(-count // group))):
+        members = range(first, min(first + group, count - later * stages))
+        order += [(microbatch, chunk) for chunk in range(chunks) for microbatch in members]
+        first = members.stop
+    return order

@@ -184,7 +184,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     placement: tuple[Assignment, ...]
     """The workers and their positions (replica, pipeline stage, TP slot), in order of rank."""
     stages: int
-    """The number of pipeline stages."""
+    """The number of pipeline stages. A guest may have fewer (`stages_of`)."""
     layout: ParallelLayout
     """The tensor-parallel layout of the replicas, which is the same in all pipeline stages."""
     source_layout: ParallelLayout | None
@@ -234,12 +234,13 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         leavers = {member for _, member in (*self.donors, *self.movers)}
         replicas = {replica.replica: set(replica.active) for replica in self.layout.replicas}
         slots = chain.from_iterable(
-            product((replica.replica,), range(self.stages), replica.active)
+            product((replica.replica,), range(self.stages_of(replica.replica)), replica.active)
             for replica in self.layout.replicas
         )
         conditions = {
             "placement fills the layout's slots in every stage, in order of rank": (
-                len(self.placement) == self.stages * sum(r.degree for r in self.layout.replicas)
+                len(self.placement)
+                == sum(r.degree * self.stages_of(r.replica) for r in self.layout.replicas)
                 and all(map(eq, map(itemgetter(0), self.placement), slots))
             ),
             "each stage has its moves": len(self.moves_of_stages) == self.stages
@@ -394,6 +395,15 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         return next((guest for guest in self.guests if replica in guest.replicas), None)
 
     @cached_property
+    def shorter_replicas(self) -> Mapping[int, int]:
+        """The number of pipeline stages of each replica that has fewer than the job."""
+        return {replica: it.stages for it in self.guests if it.stages for replica in it.replicas}
+
+    def stages_of(self, replica: int) -> int:
+        """Return a replica's number of pipeline stages."""
+        return self.shorter_replicas.get(replica, self.stages)
+
+    @cached_property
     def guest_members(self) -> frozenset[Member]:
         """The workers of all reduced-TP replicas on Megatron's loop."""
         rows = (self.rows[replica] for guest in self.guests for replica in guest.replicas)
@@ -434,7 +444,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         replicas = guest.replicas if guest else self.full_tp_replicas
         adjacent = self.snapshots.adjacent_replicas or len(replicas)
         block, within = divmod(replicas.index(place.replica), adjacent)
-        row = (block * self.stages + place.stage) * adjacent + within
+        row = (block * self.stages_of(place.replica) + place.stage) * adjacent + within
         active = self.layout.replica(place.replica).active
         return row * len(active) + active.index(place.slot)
 
@@ -464,7 +474,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         rows: dict[int, tuple[Assignment, ...]] = {}
         begin = 0
         for replica in self.layout.replicas:
-            end = begin + replica.degree * self.stages
+            end = begin + replica.degree * self.stages_of(replica.replica)
             rows[replica.replica] = self.placement[begin:end]
             begin = end
         return rows
@@ -569,7 +579,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
     def degrees(self) -> tuple[tuple[int, ...], ...]:
         """Return the TP degree of each replica in each pipeline stage."""
-        return tuple((replica.degree,) * self.stages for replica in self.layout.replicas)
+        return tuple((it.degree,) * self.stages_of(it.replica) for it in self.layout.replicas)
 
 
 def _brief(layout: ParallelLayout | None, known: ParallelLayout | None = None) -> object:

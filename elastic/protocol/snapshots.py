@@ -57,7 +57,7 @@ class HeldSnapshot(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Guest(msgspec.Struct, frozen=True, array_like=True):
-    """A replica or expert-parallel group that lost a GPU and continues at a reduced TP degree.
+    """A replica or expert-parallel group that continues on fewer GPUs.
 
     All `replicas` have the same TP degree. They form their own torch.distributed world, and have no
     optimizer. `microbatches` is the number that each replica runs per step when the global batch is
@@ -66,6 +66,12 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
 
     replicas: tuple[int, ...]
     microbatches: int
+    recomputed: int = 0
+    """The layers of each rank whose activations it recomputes, beyond the script's settings."""
+    stages: int = 0
+    """Its number of pipeline stages, or 0 if it has the script's own pipeline."""
+    chunks: int = 0
+    """The virtual stages of each of those `stages`."""
 
 
 class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -108,14 +114,14 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     verdicts: tuple[Verdict, ...] = ()
     """What earlier checks have found since the job was started."""
     microbatch_group: int = 0
-    """The group with which the full replicas run their interleaved pipelines, or 0 for the script's
-    own (`elastic.protocol.interleaving`)."""
+    """The largest group with which the full replicas run their interleaved pipelines, or 0 for the
+    script's own (`elastic.protocol.interleaving`)."""
     deferred: int = 0
     """The microbatches by which a step falls short of the job's largest global batch. Their samples
     come first in the next step (train.batch_tolerance)."""
-    deferred_before: tuple[tuple[int, int], ...] = ()
-    """What replaces `deferred` in steps that must have the samples of their first attempt
-    (`elastic.protocol.deferral`)."""
+    deferred_before: tuple[tuple[int, ...], ...] = ()
+    """What replaces `deferred` and `caught_up` in steps that must have the samples of their first
+    attempt (`elastic.protocol.deferral`)."""
     memory: MemoryProfile | None = None
     """What the ranks of earlier plans have measured of their GPUs' memory."""
     in_place: bool = False
@@ -139,6 +145,20 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     between_failures: float = 0.0
     """The expected seconds between two failures of the job, from which the ranks choose the
     interval of their snapshots, or 0 if that is unknown."""
+    recomputed: int = 0
+    """The layers of each rank whose activations the full replicas recompute, beyond the script's
+    settings."""
+    caught_up: int = 0
+    """The microbatches by which a step that catches up exceeds the largest global batch."""
+    catch_up_group: int = 0
+    catch_up_recomputed: int = 0
+    """These two replace `microbatch_group` and `recomputed` in such a step."""
+
+    def schedule_for(self, change: int) -> tuple[int, int]:
+        """Return the group and the recomputed layers for a step of `change` more microbatches."""
+        if self.caught_up and change > -self.deferred:
+            return self.catch_up_group, self.catch_up_recomputed
+        return self.microbatch_group, self.recomputed
 
     @property
     def digested(self) -> tuple[object, ...]:

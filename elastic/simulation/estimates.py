@@ -14,15 +14,15 @@ from functools import cache, lru_cache, partial
 from math import ceil
 
 from everstep.elastic.planning.job_shape import JobShape
-from everstep.elastic.planning.megatron.choice import allowed_sizes, best_first
 from everstep.elastic.planning.megatron.full_replicas import fewest_replicas, rules_of
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
-from everstep.elastic.planning.megatron.memory import guest_memory_problem, whole_memory_problem
+from everstep.elastic.planning.megatron.guest_sizes import best_first, fitting_sizes, price
+from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.step import plan_step
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.memory import memory_fit, overfull_ep_groups
 from everstep.elastic.planning.own_loop.batch_split import best_step
 from everstep.elastic.planning.own_loop.throughput import ReplicaKind, throughput_model
-from everstep.elastic.simulation.layouts import Layout, Layouts, own_loop_layout
+from everstep.elastic.simulation.layouts import Layout, Layouts, megatron_layout, own_loop_layout
 from everstep.elastic.simulation.scenario import Scenario
 
 
@@ -207,9 +207,10 @@ class _MegatronChoice:
     """A cached choice of the reduced-TP replicas on Megatron's loop, shared by all random seeds."""
 
     def __init__(self, shape: JobShape, lowest_degree: int, linked: int) -> None:
-        sizes = (size for size in allowed_sizes(shape) if size.degree >= lowest_degree)
-        fitting = [size for size in sizes if not guest_memory_problem(shape, size)]
-        self._sizes = cache(lambda whole: best_first(shape, whole, fitting))
+        fitting = [
+            [it for it in each if it.degree >= lowest_degree] for each in fitting_sizes(shape)
+        ]
+        self._sizes = cache(lambda whole: [best_first(shape, whole, sizes) for sizes in fitting])
         self._shape, self._linked, self._fastest = shape, linked, cache(self._best)
         self.layouts = lru_cache(maxsize=2**14)(self._layouts)
 
@@ -221,18 +222,23 @@ class _MegatronChoice:
         whole = _take(domains, self._linked, blocks, shape.replicas // together)
         if shape.rules.tensor_across_nodes:
             domains = Counter([sum(gpus * count for gpus, count in domains.items())])
-        vacant, guests = shape.replicas // together - whole, []
-        for size in self._sizes(whole * together) if vacant and whole else ():
-            if count := _take(domains, size.degree, size.replicas * shape.stages, vacant):
-                guests.append((size, count))
-                vacant -= count
-        return Layouts(layout := self._fastest(whole * together, tuple(guests)), layout)
+        vacant, options = shape.replicas // together - whole, [self._fastest(whole * together, ())]
+        for sizes in self._sizes(whole * together) if vacant and whole else ():
+            free, left, guests = domains.copy(), vacant, []
+            for size in sizes:
+                if count := _take(free, size.degree, size.replicas * size.stages, left):
+                    guests.append((size, count))
+                    left -= count
+            options.append(self._fastest(whole * together, tuple(guests)))
+        return Layouts(layout := max(options, key=self._worth), layout)
+
+    def _worth(self, layout: Layout) -> float:
+        if rules_of(self._shape).keeps_every_guest:
+            return layout.gpus
+        return layout.throughput - price(self._shape, [*Counter(dict(layout.guests)).elements()])
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
-        """Return the fastest layout, using no more reduced-TP replicas than that speed needs.
-
-        The layout has no reduced-TP replicas at all if they add too little throughput.
-        """
+        """Return the fastest layout, using no more guests than that speed needs."""
         shape, guests = self._shape, [size for size, count in possible for _ in range(count)]
         if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole):
             return Layout()
@@ -240,10 +246,5 @@ class _MegatronChoice:
         count = bisect_right(numbers, "", key=lambda n: whole_memory_problem(shape, whole, n))
         throughput = cache(lambda number: plan_step(shape, whole, guests[:number]).throughput)
         if count and not rules_of(shape).keeps_every_guest:
-            gain = (throughput(count) - throughput(0)) * shape.replicas
-            needed = bisect_left(range(count), throughput(count), key=throughput) if gain > 0 else 0
-            count = needed if gain > needed * shape.rules.least_gain else 0
-        replicas = Counter({shape.tensor: whole})
-        for size in guests[:count]:
-            replicas[size.degree] += size.replicas
-        return Layout.of(shape, replicas, throughput(count))
+            count = bisect_left(range(count), throughput(count), key=throughput)
+        return megatron_layout(shape, whole, guests[:count], throughput(count))

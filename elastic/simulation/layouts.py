@@ -9,13 +9,14 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.memory import whole_problem
 from everstep.elastic.planning.own_loop.batch_split import split_batch
 from everstep.elastic.planning.own_loop.consolidation import consolidate
@@ -46,6 +47,8 @@ class Layout(NamedTuple):
     degrees: Degrees = ()
     throughput: float = 0.0
     gpus: int = 0
+    guests: tuple[tuple[GuestSize, int], ...] = ()
+    """On Megatron's loop, each size of guest with its number. `degrees` includes them."""
 
     @classmethod
     def of(cls, shape: JobShape, replicas: Mapping[int, int], throughput: float) -> Layout:
@@ -55,6 +58,18 @@ class Layout(NamedTuple):
         degrees = sorted(((d, count) for d, count in replicas.items() if count), reverse=True)
         gpus = shape.stages * sum(degree * count for degree, count in degrees)
         return cls(tuple(degrees), min(1.0, throughput), gpus)
+
+
+def megatron_layout(
+    shape: JobShape, whole: int, guests: Iterable[GuestSize], throughput: float
+) -> Layout:
+    """Build a layout of Megatron's loop from its number of full replicas and its guests."""
+    replicas, gpus = Counter({shape.tensor: whole}), whole * shape.tensor * shape.stages
+    counted = sorted(Counter(guests).items(), reverse=True)
+    for size, count in counted:
+        replicas[size.degree] += count * size.replicas
+        gpus += count * size.gpus
+    return Layout.of(shape, replicas, throughput)._replace(gpus=gpus, guests=tuple(counted))
 
 
 def own_loop_layout(shape: JobShape, replicas: Mapping[int, int], throughput: float) -> Layout:
@@ -135,8 +150,8 @@ class MegatronCluster(Cluster):
         found = choose_replicas(self._shape, self._full.rows, self.workers(lost), self.preferred)
         if isinstance(found, NoPlan):
             return Layouts()
-        degrees = Counter(map(len, found.placement.active.values()))
-        return Layouts(layout := Layout.of(self._shape, degrees, found.throughput), layout)
+        layout = megatron_layout(self._shape, found.whole, found.guest_sizes, found.throughput)
+        return Layouts(layout, layout)
 
 
 @lru_cache(maxsize=4)

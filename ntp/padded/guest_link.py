@@ -1,7 +1,8 @@
 """Sends weights to reduced-TP guest replicas on Megatron's loop, and their gradients back.
 
-The full-TP replicas' ranks and the guests' ranks of a pipeline stage share one NCCL communicator,
-on which they only send and receive. NCCL has no tags, so messages are posted in a planned order:
+The full replicas' ranks and the guests' ranks of a pipeline stage share one NCCL communicator, on
+which they only send and receive. If a guest has fewer stages, all stages share one. NCCL has no
+tags, so messages are posted in a planned order:
 
 - A rank of a full replica posts all messages of one direction in one batch, and continues to train.
   With CUDA_DEVICE_MAX_CONNECTIONS=1, a second batch would block the GPU's only queue.
@@ -104,7 +105,7 @@ def in_planned_order(*flows: Iterable[Route]) -> list[Route]:
 
 
 class Link:
-    """The NCCL communicator between a pipeline stage's full-TP and reduced-TP replicas."""
+    """The NCCL communicator between the full replicas and their guests."""
 
     def __init__(self, group: Any) -> None:
         self._group = group

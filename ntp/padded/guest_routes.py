@@ -1,6 +1,6 @@
 """Routes tensor elements between full-TP replicas and a guest on Megatron's loop. Pure.
 
-A guest is a replica that runs at a reduced TP degree. Each rank describes the elements that it
+A guest is a replica that runs on fewer GPUs. Each rank describes the elements that it
 sends or receives as blocks of the model's global tensors. A message between two ranks is the
 intersection of their blocks, which both ranks compute in the same way. A guest's padding lies
 outside the tensors of the full replicas, so it is never sent.

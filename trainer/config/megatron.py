@@ -146,8 +146,8 @@ class ModelSizesConfig(Settings):
 class GuestsConfig(Settings):
     """The conditions under which a replica that lost a GPU can keep running on its other GPUs.
 
-    Such a replica is called a guest. It runs at a lower TP degree, or with the lost GPU's experts
-    spread over its other GPUs (docs/reduced-tp.md).
+    Such a replica is called a guest. It runs at a lower TP degree, with fewer pipeline stages, or
+    with the lost GPU's experts spread over its other GPUs (docs/reduced-tp.md).
     """
 
     why_not: Text | None = None
@@ -160,6 +160,8 @@ class GuestsConfig(Settings):
     why_no_other_degrees: Text | None = None
     """Reason why a replica that lost a GPU cannot keep running at TP degrees other than
     megatron.guests.degrees."""
+    why_same_stages: Text | None = None
+    """Reason why a guest cannot have fewer pipeline stages than the job, or null if it can."""
     model: ModelSizesConfig | None = None
     """Sizes of the script's model, from which everstep estimates speed and memory after a failure,
     with or without guests. If null, both follow from the TP degree and the measured peak alone."""
@@ -267,6 +269,9 @@ class MegatronConfig(Settings):
     `everstep megatron` derives it from the script's flags and the installed torch."""
     why_exact_batch: Text | None = None
     """Reason why train.batch_tolerance cannot apply to the script, or null if it can."""
+    why_no_recomputation: Text | None = None
+    """Reason why everstep cannot add activation recomputation to fit a layout into memory, or null
+    if it can."""
     why_no_skips: Text | None = None
     """Reason why the script cannot skip iterations, or null if it can."""
     skips_count_from: int = Field(default=1, ge=0, le=1)

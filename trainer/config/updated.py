@@ -36,6 +36,7 @@ BY_FLAGS: Final = (
     "megatron.why_not_fewer",
     "megatron.why_not_in_place",
     "megatron.why_exact_batch",
+    "megatron.why_no_recomputation",
     "megatron.why_no_skips",
     "megatron.skips_count_from",
     "megatron.guests",

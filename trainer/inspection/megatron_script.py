@@ -44,7 +44,11 @@ from everstep.trainer.megatron_loop.adapter import (
     reading,
 )
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
+    why_exact_batch,
+    why_no_recomputation,
+    why_not,
+)
 from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
@@ -292,6 +296,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "microbatch_group": group if chunks else None,
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
         "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
+        "why_no_recomputation": why_no_recomputation(args) or None,
         "why_no_skips": skips.why_no_skips(args) or None,
         "skips_count_from": 0 if skips.counts_from() == 0 else None,
         "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
@@ -318,6 +323,8 @@ def _guests(args: Namespace) -> dict[str, Any]:
     }
     if not found["why_not"]:
         found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
+        if args.pipeline_model_parallel_size > 1:
+            found["why_same_stages"] = guest_limits.why_same_stages(args)
     found["model"] = model_sizes(args)
     return {name: value for name, value in found.items() if value}
 

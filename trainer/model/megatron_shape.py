@@ -64,6 +64,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             neighbors=neighbors,
             neighbors_share_host=share_host,
             why_exact_batch=megatron.why_exact_batch or "",
+            why_no_recomputation=megatron.why_no_recomputation or "",
             context=megatron.context,
             microbatch_group=megatron.microbatch_group,
             guests=None if why_no_guests else _guest_rules(config),
@@ -102,8 +103,10 @@ def obstacles_of(config: RunConfig) -> Obstacles:
     why_no_guests, tensor = rules.why_no_guests, config.parallel.tensor
     # Expert-parallel replicas can also continue without one of them, at the same TP degree.
     shares_experts = megatron.replicas_together > megatron.context
-    if not (why_no_guests or shares_experts) and min(megatron.guests.degrees) >= tensor:
-        why_no_guests = megatron.guests.why_no_other_degrees or (
+    guests = megatron.guests
+    may_be_shorter = config.parallel.pipeline > 1 and guests.model and not guests.why_same_stages
+    if not (why_no_guests or shares_experts or may_be_shorter) and min(guests.degrees) >= tensor:
+        why_no_guests = guests.why_no_other_degrees or (
             "there is no lower TP degree than 1; use tensor parallelism, if the model needs it"
         )
     return Obstacles("", megatron.without_snapshots, why_not_fewer, why_no_guests)
@@ -147,6 +150,7 @@ def _guest_rules(config: RunConfig) -> GuestRules:
     return GuestRules(
         degrees=tuple(degree for degree in guests.degrees if degree <= config.parallel.tensor),
         why_no_other_degrees=guests.why_no_other_degrees or "",
+        why_same_stages=guests.why_same_stages or "",
         always=config.megatron.damaged_replicas == "guest",
     )
 

@@ -9,7 +9,7 @@ from itertools import groupby
 from everstep.elastic.planning.explain import slot_name
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.own_loop.forecast import Forecast, ReplicasAlike
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
@@ -101,21 +101,20 @@ def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str
         speed = f"at {outcome.throughput:.0%} of its throughput or more"
         return f"the job continues with {outcome.modules} and the same global batch, {speed}"
     replicas = f"the job continues with {outcome.whole} of {shape.replicas} replicas"
-    batch, full = "the same global batch", shape.global_batch_size
-    if outcome.deferred_samples:
-        batch = f"{full - outcome.deferred_samples} of {full} samples in a step"
+    batch = outcome.batch_sizes or "the same global batch"
     speed = f"and {batch}, at {outcome.throughput:.0%} of its throughput"
     hint = outcome.tolerance_hint and f". Setting {outcome.tolerance_hint}"
     if not outcome.guests:
         why = outcome.why_no_guest and f". Reduced TP is not used: {outcome.why_no_guest}"
         return f"{replicas} {speed}{why}{hint}"
-    guests = ", ".join(_guests(size, count) for size, count in Counter(outcome.guests).items())
+    guests = ", ".join(_guests(shape, *alike) for alike in Counter(outcome.guests).items())
     return f"{replicas} at full TP, {guests} {speed} ({outcome.dropping:.0%} without guests){hint}"
 
 
-def _guests(size: GuestSize, count: int) -> str:
+def _guests(shape: JobShape, size: GuestSize, count: int) -> str:
     replicas = f" of {size.replicas} replicas" if size.replicas > 1 else ""
-    return f"{counted(count, 'guest')}{replicas} at TP{size.degree}"
+    stages = f" x PP{size.stages}" if size.stages < shape.stages else ""
+    return f"{counted(count, 'guest')}{replicas} at TP{size.degree}{stages}"
 
 
 def alike_title(alike: ReplicasAlike, batch: int) -> str:

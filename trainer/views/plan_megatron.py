@@ -9,12 +9,11 @@ from rich.console import Group
 from rich.text import Text
 
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
+from everstep.elastic.planning.megatron.activations import Schedule
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss, single_losses
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import (
-    Schedule,
     guest_bytes,
-    guest_group,
     guest_peak,
     whole_bytes,
     whole_peak,
@@ -37,7 +36,7 @@ Row = tuple[str, str]
 MODEL = (
     "After any failure, all ranks resume from the last snapshot in host memory. Throughput follows"
     " from the number of microbatches that each replica runs. A guest is a replica that continues"
-    " at a reduced TP degree. Its speed is estimated from its matmuls, its collectives and its"
+    " on fewer GPUs. Its speed is estimated from its matmuls, its collectives and its"
     " transfers at megatron.network_gbps. Memory is an estimate for the fullest GPU. A running job"
     " corrects it by its measured peak, and avoids layouts that do not fit."
 )
@@ -121,14 +120,15 @@ def memory_warning(shape: JobShape, devices: Sequence[DeviceId]) -> str:
 
 def _peaks(shape: JobShape, outcome: Outcome) -> str:
     step = plan_step(shape, outcome.whole, outcome.guests)
-    schedule = Schedule(step.whole_microbatches, step.group)
-    after = whole_peak(shape, outcome.whole, len(outcome.guests), schedule)
+    runs = [it.whole for it in (step, step.catch_up) if it]
+    schedules = (Schedule(run.microbatches, run.group) for run in runs)
+    after = max(whole_peak(shape, outcome.whole, len(outcome.guests), it) for it in schedules)
     before = whole_peak(shape, shape.replicas)
     change = "as before" if amount(after) == amount(before) else f"instead of {amount(before)}"
     text = f"a GPU needs about {amount(after)} {change}"
     if outcome.guests:
-        counts = zip(outcome.guests, step.microbatches, strict=True)
-        largest = max(guest_peak(shape, size, guest_group(shape, count)) for size, count in counts)
+        guests = zip(outcome.guests, step.guests, strict=True)
+        largest = max(guest_peak(shape, size, run.group) for size, run in guests)
         text += f", or {amount(largest)} in a guest"
     return text
 

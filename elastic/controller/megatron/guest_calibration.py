@@ -61,7 +61,9 @@ class GuestCalibration:
     def __init__(self, job: Job, on_slowdown: Callable[[float], None]) -> None:
         self._job, self._set_slowdown = job, on_slowdown
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
-        """The recent step times, scaled to the full global batch so that plans can be compared."""
+        """The recent step times, scaled to the plan's average step, to compare plans."""
+        self._lengths: dict[int, float] = {}
+        """The planned time of each batch size of the latest plan, relative to its average step."""
         self._newest_step = -1
         self._judged = 0
         self._uncorrected: _Uncorrected | None = None
@@ -85,8 +87,8 @@ class GuestCalibration:
         if job.slow.slowness:
             # The steps before a straggler was detected have also waited for it.
             self._seconds.clear()
-        elif is_warm and report.step_metrics.samples == sum(plan.batch_split):
-            self._seconds.append(report.compute_seconds / self._batch_fraction(plan))
+        elif is_warm and (length := self._length(plan, report.step_metrics.samples or 0)):
+            self._seconds.append(report.compute_seconds / length)
 
     def hand_to(self, plan: Plan) -> Plan:
         """Return `plan` with two measurements stored in it, so that they survive a leader change.
@@ -105,7 +107,7 @@ class GuestCalibration:
             self._uncorrected = None
             self._set_slowdown(1.0)
         self._seconds.clear()
-        self._newest_step, self._finding = -1, ""
+        self._newest_step, self._finding, self._lengths = -1, "", {}
         assert plan.snapshots is not None
         snapshots = replace(
             plan.snapshots, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds
@@ -153,8 +155,10 @@ class GuestCalibration:
         The slowest of these replicas is assumed to be busy for the whole step.
         """
         seconds = before.seconds
-        estimated = max(running_step(self._job.shape, plan).guest_times) * self._full_seconds
-        self._set_slowdown(self._slowdown * seconds * self._batch_fraction(plan) / estimated)
+        guests = running_step(self._job.shape, plan).guests
+        estimated = max(run.time for run in guests) * self._full_seconds
+        measured = seconds * self._length(plan, sum(plan.batch_split))
+        self._set_slowdown(self._slowdown * measured / estimated)
         finding = (
             f"a step with guests took {seconds:.3g} s instead of the expected {expected:.3g} s, so "
             f"guests take {self._slowdown:.2f} times their estimated time"
@@ -218,8 +222,17 @@ class GuestCalibration:
             reason=finding,
         )
 
-    def _batch_fraction(self, plan: Plan) -> float:
-        return sum(plan.batch_split) / self._job.shape.global_batch_size
+    def _length(self, plan: Plan, samples: int) -> float:
+        """Return the time of a step relative to the plan's average, or 0 for an unusual size."""
+        shape, usual = self._job.shape, sum(plan.batch_split)
+        if usual == shape.global_batch_size:
+            return float(samples == usual)
+        if not self._lengths:
+            step = running_step(shape, plan)
+            for each in filter(None, (step, step.catch_up)):
+                size = shape.global_batch_size - each.deferred * shape.micro_batch_size
+                self._lengths[size] = each.time * step.throughput
+        return self._lengths.get(samples, 0.0)
 
     @property
     def _slowdown(self) -> float:

@@ -30,6 +30,8 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
             expected_peak_bytes=of_whole,
             expected_guest_peak_bytes=of_guest or UNSET,
         )
+    of_guests = (guest.recomputed for guest in plan.guests)
+    recomputed = max(snapshots.recomputed, snapshots.catch_up_recomputed, *of_guests)
     return replace(
         entry,
         state_source=plan.state_source,
@@ -40,6 +42,8 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
         guests=journal_entries.guests_of(plan),
         why_no_guests=snapshots.why_no_guests or None,
         deferred_samples=snapshots.deferred * shape.micro_batch_size,
+        caught_up_samples=snapshots.caught_up * shape.micro_batch_size or UNSET,
+        recomputed_layers=recomputed or UNSET,
     )
 
 

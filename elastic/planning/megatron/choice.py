@@ -2,7 +2,7 @@
 
 Replicas run in groups, such as expert-parallel groups. Spares and surviving workers first form as
 many groups at the full TP degree as they can (`elastic.planning.megatron.full_replicas`). The
-remaining workers may form *guests*, which are groups that run at a reduced TP degree without an
+remaining workers may form *guests*, which have fewer TP ranks, replicas or pipeline stages, and no
 optimizer (`elastic.planning.megatron.guest_placement`). A guest runs if it fits into memory and
 adds at least `cluster.least_gain` of one replica's throughput (`elastic.planning.megatron.step`).
 Slightly fewer full-TP groups are tried too, since two large guests may help where one small guest
@@ -15,9 +15,10 @@ it never breaks up a group that has all its GPUs.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron import module_choice
@@ -29,11 +30,18 @@ from everstep.elastic.planning.megatron.full_replicas import (
     rules_of,
     shortage,
 )
-from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
 from everstep.elastic.planning.megatron.guest_placement import Leftovers, Sharing
+from everstep.elastic.planning.megatron.guest_sizes import (
+    best_first,
+    fitting_sizes,
+    price,
+    sizes_at,
+)
 from everstep.elastic.planning.megatron.memory import guest_memory_problem, whole_memory_problem
 from everstep.elastic.planning.megatron.step import Step, plan_step, running_step
-from everstep.elastic.planning.placement import Choice, Placement, Row
+from everstep.elastic.planning.megatron.timing import Run
+from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.placement import Choice, Placement, Row, stages_in
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan, Plan
 from everstep.elastic.protocol.snapshots import Guest
 
@@ -55,6 +63,7 @@ class MegatronChoice(Choice):
 
     guests: tuple[Guest, ...]
     throughput: float
+    guest_sizes: tuple[GuestSize, ...] = ()
     step: Step | None = None
     """The split of the batch, unless the job has MIMO modules on their own GPUs."""
     warning: str = ""
@@ -69,12 +78,6 @@ class MegatronChoice(Choice):
     def whole(self) -> int:
         """The number of replicas at full TP."""
         return len(self.placement.rows) - sum(len(guest.replicas) for guest in self.guests)
-
-    @property
-    def guest_sizes(self) -> list[GuestSize]:
-        """The number of replicas and the TP degree of each guest."""
-        active = self.placement.active
-        return [GuestSize(len(it.replicas), len(active[it.replicas[0]])) for it in self.guests]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +113,7 @@ def choose_replicas(
         return _no_plan(shape, fewest_replicas(shape), len(workers))
     warning = regrouping.locality.warning(regrouping.gpus, whole * shape.tensor * shape.stages)
     if whole == shape.replicas:
-        placement = _placement(shape, regrouping.place(regrouping.most))
+        placement = _placement(regrouping.place(regrouping.most))
         return MegatronChoice(
             placement, (), guests=(), throughput=1.0, step=plan_step(shape, whole), warning=warning
         )
@@ -127,21 +130,28 @@ def choose_replicas(
     if best.guests:
         why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "it is slower"
         alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
-    elif (has_guests or why_no_guests) and leftovers.possible(_sizes(shape, [1])):
+    elif (has_guests or why_no_guests) and leftovers.possible(sizes_at(shape, [1])):
         remark = why_no_guests or _why_no_guest(shape, dropping)
         fastest = max((option.step.throughput for option in options), default=0.0)
         alternatives.append(Alternative(Action.REDUCE_TP, fastest, remark))
     rows, replicas = best.leftovers.place(best.guests)
-    guests = map(Guest, replicas, best.step.microbatches)
+    guests = map(partial(_guest, shape), replicas, best.guests, best.step.guests)
     return MegatronChoice(
-        _placement(shape, rows),
+        _placement(rows),
         tuple(alternatives),
         remark,
         guests=tuple(sorted(guests, key=lambda guest: guest.replicas)),
         throughput=best.step.throughput,
+        guest_sizes=tuple(best.guests),
         step=best.step,
         warning=warning,
     )
+
+
+def _guest(shape: JobShape, replicas: tuple[int, ...], size: GuestSize, run: Run) -> Guest:
+    if size.stages == shape.stages:
+        return Guest(replicas, run.microbatches, run.recomputed)
+    return Guest(replicas, run.microbatches, run.recomputed, size.stages, size.chunks)
 
 
 def is_worth_a_restart(shape: JobShape, choice: MegatronChoice, present: Plan) -> bool:
@@ -167,7 +177,7 @@ def _choose_modules(
     lack = shortage(shape, shape.replicas, len(workers))
     alternatives = (Alternative(Action.SWAP_SPARE, 1.0, lack),) * (len(rows) < shape.replicas)
     throughput = module_choice.least_throughput(shape, rows)
-    return MegatronChoice(_placement(shape, rows), alternatives, guests=(), throughput=throughput)
+    return MegatronChoice(_placement(rows), alternatives, guests=(), throughput=throughput)
 
 
 def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
@@ -180,11 +190,14 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
     if rules.keeps_every_guest:
         sharings = list(Sharing)
         counts = [n for n in reversed(counts) if n >= min(most, regrouping.intact)]
-    fitting = [size for size in allowed_sizes(shape) if not guest_memory_problem(shape, size)]
+    fitting = fitting_sizes(shape)
     for count in counts if fitting else ():
         whole, leftovers = count * together, Leftovers(regrouping, count)
-        sizes, seen = best_first(shape, whole, fitting), set[tuple[GuestSize, ...]]()
-        for sharing in sharings:
+        ranked, seen = (
+            [best_first(shape, whole, it) for it in fitting],
+            set[tuple[GuestSize, ...]](),
+        )
+        for sizes, sharing in product(ranked, sharings):
             guests = leftovers.allot(sizes, sharing)
             for some in _affordable(shape, whole, guests):
                 if (own := tuple(some)) not in seen:
@@ -214,50 +227,15 @@ def _affordable(
 
 def _worth(shape: JobShape, option: _Option) -> float:
     if rules_of(shape).keeps_every_guest:
-        return option.whole * shape.tensor + sum(guest.ranks for guest in option.guests)
-    price = shape.rules.least_gain / shape.replicas
-    return round(option.step.throughput - price * len(option.guests), 12)
-
-
-def _sizes(shape: JobShape, degrees: Collection[int]) -> list[GuestSize]:
-    """Return the possible (replica count, TP degree) pairs at these degrees, the largest first."""
-    rules = rules_of(shape)
-    replicas = range(rules.context, rules.replicas_together + 1, rules.context)
-    sizes = {GuestSize(count, degree) for count in replicas for degree in degrees}
-    sizes.discard(GuestSize(rules.replicas_together, shape.tensor))
-    return sorted(sizes, key=lambda size: (size.ranks, size.degree), reverse=True)
-
-
-def allowed_sizes(shape: JobShape) -> list[GuestSize]:
-    """Return the (replica count, TP degree) pairs allowed at reduced TP, the largest first."""
-    guests = rules_of(shape).guests
-    return _sizes(shape, guests.degrees if guests else ())
-
-
-def best_first(shape: JobShape, whole: int, sizes: Collection[GuestSize]) -> list[GuestSize]:
-    """Sort the possible sizes of a group of reduced-TP replicas from best to worst.
-
-    `whole` is the number of replicas that run at full TP.
-    """
-    rules, bubble = rules_of(shape), (shape.stages - 1) / shape.chunks
-    if rules.keeps_every_guest:
-        return sorted(sizes, key=lambda s: (s.ranks, s.replicas / pace(shape, s)), reverse=True)
-    total = shape.global_batch_size // shape.micro_batch_size * rules.context
-
-    def microbatches(size: GuestSize) -> float:
-        """Estimate the microbatches per step of a group of reduced-TP replicas of this size."""
-        step = total / (whole + size.replicas / pace(shape, size)) + bubble
-        computing = step - transfer_time(shape, size, whole, 1)
-        return size.replicas * (computing / pace(shape, size) - bubble)
-
-    return sorted(sizes, key=microbatches, reverse=True)
+        return option.whole * shape.tensor * shape.stages + sum(it.gpus for it in option.guests)
+    return round(option.step.throughput - price(shape, option.guests), 12)
 
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
     """Explain why the unused workers form no reduced-TP replica, although the job allows that."""
     guests, whole = rules_of(shape).guests, dropping.whole
     assert guests is not None
-    sizes = dropping.leftovers.possible(_sizes(shape, range(1, shape.tensor + 1)))
+    sizes = dropping.leftovers.possible(sizes_at(shape, range(1, shape.tensor + 1)))
     allowed = [size for size in sizes if size.degree in guests.degrees]
     reasons = []
     if sizes[0].degree not in guests.degrees:
@@ -266,13 +244,15 @@ def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
     if allowed:
         problem = guest_memory_problem(shape, allowed[0]) or whole_memory_problem(shape, whole, 1)
         reasons.append(problem or "reduced TP would gain too little speed (cluster.least_gain)")
+    if shape.stages > 1 and guests.why_same_stages:
+        reasons.append(f"fewer stages are not possible, because {guests.why_same_stages}")
     return ", and ".join(reasons)
 
 
-def _placement(shape: JobShape, rows: Mapping[int, Row]) -> Placement:
+def _placement(rows: Mapping[int, Row]) -> Placement:
     # All stages have the same slots, and a row starts with the first stage.
     active = {
-        replica: tuple(place.slot for place, _ in row[: len(row) // shape.stages])
+        replica: tuple(place.slot for place, _ in row[: len(row) // stages_in(row)])
         for replica, row in rows.items()
     }
     return Placement(dict(sorted(rows.items())), active, (), ())

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
 from everstep.elastic.planning.megatron.choice import choose_replicas
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
 from everstep.elastic.planning.megatron.module_choice import describe_modules
-from everstep.elastic.planning.megatron.step import tolerance_hint
+from everstep.elastic.planning.megatron.step import batch_sizes, tolerance_hint
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -31,8 +31,8 @@ class Outcome:
     do."""
     modules: str = ""
     """A description of the modules of a MIMO model, if each has its own GPUs."""
-    deferred_samples: int = 0
-    """The samples by which each step falls short of the global batch."""
+    batch_sizes: str = ""
+    """A description of the steps' sizes, if these differ from the global batch."""
     tolerance_hint: str = ""
     """What a larger train.batch_tolerance would gain, if anything."""
 
@@ -71,6 +71,6 @@ def outcome_of_loss(
         dropping=next(dropping, after.throughput),
         why_no_guest=after.remark,
         modules=describe_modules(shape, after.placement.active),
-        deferred_samples=step.deferred * shape.micro_batch_size if step else 0,
+        batch_sizes=batch_sizes(shape, step) if step and step.deferred else "",
         tolerance_hint=tolerance_hint(shape, whole, sizes) if step else "",
     )

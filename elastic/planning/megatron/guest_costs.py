@@ -1,21 +1,23 @@
-"""The time that guests take on Megatron's loop. Pure.
+"""The time that guests and added recomputation take on Megatron's loop. Pure.
 
-A *guest* is a group of one or more replicas that run together at a reduced TP degree, without an
-optimizer. The unit of time is one microbatch in one pipeline stage of a full replica. If the job
-file lacks the model's sizes, a guest's time follows from its TP degree alone. All times include
+A *guest* is a group of one or more replicas that run together on fewer GPUs, without an optimizer.
+The unit of time is one microbatch in one pipeline stage of a full replica. If the job file lacks
+the model's sizes, a guest's time follows from its TP degree alone. All times of guests include
 `MegatronRules.guest_slowdown`, which the controller measures.
 """
 
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron_model import MegatronModel, load_of
+from everstep.elastic.planning.megatron_model import GuestSize, MegatronModel, load_of
+from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.padding import Sizes, padded
+from everstep.ntp.padded.pipelines import fastest_chunks
 
 SENT_GRADIENT_BYTES = 4
 """The bytes per gradient element that a guest sends. Gradients travel in float32."""
@@ -25,33 +27,48 @@ RACK_GPUS = 72
 """The assumed size of an NVLink domain that spans several hosts."""
 
 
-class GuestSize(NamedTuple):
-    """The size of a group of replicas that run together at reduced TP: their count and degree."""
-
-    replicas: int
-    degree: int
-
-    @property
-    def ranks(self) -> int:
-        """The number of ranks that these replicas have in one pipeline stage."""
-        return self.replicas * self.degree
-
-
-def guest_sizes(plan: Plan) -> list[GuestSize]:
-    """Return the size of each of a plan's guests."""
-    return [
-        GuestSize(len(guest.replicas), len(plan.rows[guest.replicas[0]]) // plan.stages)
-        for guest in plan.guests
-    ]
-
-
-def pace(shape: JobShape, size: GuestSize) -> float:
-    """Return how many times longer a microbatch takes at reduced TP than at full TP (1 or more)."""
+def guest_size(shape: JobShape, replicas: int, degree: int, stages: int = 0) -> GuestSize:
+    """Return the size of a guest with the job's pipeline, or with the fastest of `stages`."""
     rules = rules_of(shape)
-    if rules.model is None:
-        return rules.guest_slowdown * shape.tensor / size.degree
-    guest, full = (_seconds(rules.model, bool(rules.fabrics), it) for it in (size, None))
-    return rules.guest_slowdown * max(1.0, guest / full)
+    if stages in (0, shape.stages):
+        return GuestSize(replicas, degree, shape.stages, shape.chunks)
+    # A script without virtual stages may be unable to build them.
+    if shape.chunks == 1 or rules.model is None:
+        return GuestSize(replicas, degree, stages)
+    layers = rules.model.layers
+    usual = shape.global_batch_size / shape.micro_batch_size * rules.context / shape.replicas
+    fewest_layers = -(-layers // (shape.stages * shape.chunks))
+    chunks = fastest_chunks(layers, stages, fewest_layers, usual * stages / shape.stages)
+    return GuestSize(replicas, degree, stages, chunks)
+
+
+def size_of(shape: JobShape, plan: Plan, guest: Guest) -> GuestSize:
+    """Return the size of one of a plan's guests."""
+    stages = guest.stages or plan.stages
+    degree = len(plan.rows[guest.replicas[0]]) // stages
+    return GuestSize(len(guest.replicas), degree, stages, guest.chunks or shape.chunks)
+
+
+def interleaving_of(shape: JobShape, size: GuestSize | None, largest: int = 0) -> Interleaving:
+    """Return the microbatch groups up to `largest` of a guest, or else of a full replica."""
+    if size is None or size.stages == shape.stages:
+        return Interleaving(shape.stages, rules_of(shape).microbatch_group, largest)
+    return Interleaving(size.stages, size.stages if size.chunks > 1 else 0, largest)
+
+
+def pace(shape: JobShape, size: GuestSize | None, recomputed: int = 0) -> float:
+    """Return the time of a microbatch in a stage of a guest, or else of a full replica.
+
+    Each rank has so many `recomputed` layers, whose time is taken to spread evenly over the step.
+    """
+    rules = rules_of(shape)
+    slowdown = rules.guest_slowdown if size else 1.0
+    if (model := rules.model) is None or not (size or recomputed):
+        return slowdown * shape.tensor / size.degree if size else 1.0
+    layers, usual_layers = (load_of(model, shape.stages, it).layers for it in (size, None))
+    own = _seconds(model, bool(rules.fabrics), size, recomputed / layers)
+    usual = _seconds(model, bool(rules.fabrics), None)
+    return slowdown * max(1.0, own / usual) * layers / usual_layers
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
@@ -74,14 +91,16 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
 
 
 @lru_cache(maxsize=4096)
-def _seconds(model: MegatronModel, has_racks: bool, guest: GuestSize | None) -> float:
+def _seconds(
+    model: MegatronModel, has_racks: bool, guest: GuestSize | None, recomputed_share: float = 0.0
+) -> float:
     """Return the time per token of a `guest`, or else of a full replica, summed over all stages.
 
     A guest has neither Userbuffers nor the flex dispatcher, and waits for all of its collectives.
     """
     is_full, domain = guest is None, RACK_GPUS if has_racks else model.node_gpus
     sizes = padded(model.sizes, guest.degree, guest.replicas) if guest else model.sizes
-    forwards = 1 + model.recomputed_share
+    forwards = 1 + model.recomputed_share + recomputed_share
     # A backward pass multiplies twice as much as a forward pass, and sends as much.
     compute = (forwards + 2) * 2 * model.work(sizes) / model.flops
     tensor = (forwards + 1) * _tensor_seconds(model, sizes, domain)

@@ -1,6 +1,6 @@
 """The forming of reduced-TP replicas from the workers that full-TP replicas do not need. Pure.
 
-A group of replicas that cannot run at full TP may continue at a reduced TP degree, and is then
+A group of replicas that lacks GPUs may continue with fewer TP ranks or stages, and is then
 called a *guest*. Its TP groups stay inside an NVLink domain if those of the full replicas must. It
 has no neighbors to keep, because it runs without DeepEP and Userbuffers.
 
@@ -20,7 +20,7 @@ from operator import itemgetter
 
 from everstep.elastic.planning.megatron.domains import Anywhere, Block, capacity, per_node
 from everstep.elastic.planning.megatron.full_replicas import Regrouping, rules_of
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.groups import Coordinate
@@ -100,19 +100,20 @@ class Leftovers:
     def allot(self, sizes: Sequence[GuestSize], sharing: Sharing) -> list[GuestSize]:
         """Form as many guests as possible, each of the first size for which workers are left."""
         shape, stock, guests = self._shape, self._stock.copy(), list[GuestSize]()
-        left = self._left // shape.stages
+        left, stages = self._left, shape.stages
         for index in range(len(self._regrouping.groups) - self._count):
-            if not (ranks := left):
+            if not (gpus := left):
                 break
+            # Shares are rounded to whole TP ranks of the job's pipeline.
             if sharing is Sharing.IN_PLACE:
-                ranks -= sum(own // shape.stages for _, own in self._groups[index + 1 :])
+                gpus -= sum(own - own % stages for _, own in self._groups[index + 1 :])
             elif sharing is Sharing.EVENLY:
-                fewest = -(-left // (shape.tensor * self._together))
-                ranks = -(-left // fewest)
-            if size := next(self._possible((s for s in sizes if s.ranks <= ranks), stock), None):
-                stock.take(size.degree, size.replicas * shape.stages)
+                fewest = -(-(left // stages) // (shape.tensor * self._together))
+                gpus = -(-(left // stages) // fewest) * stages if fewest > 1 else left
+            if size := next(self._possible((s for s in sizes if s.gpus <= gpus), stock), None):
+                stock.take(size.degree, size.replicas * size.stages)
                 guests.append(size)
-                left -= size.ranks
+                left -= size.gpus
             elif sharing is not Sharing.IN_PLACE:
                 break
         return guests
@@ -124,12 +125,12 @@ class Leftovers:
         """
         if not guests:
             return self._whole, []
-        replicas, stages = self._replicas(guests), range(self._shape.stages)
+        replicas = self._replicas(guests)
         places = [
             [Coordinate(replica, stage, slot) for slot in slots]
             for size, own in zip(guests, replicas, strict=True)
             for replica in own
-            for stage, slots in product(stages, [self._slots(replica, size.degree)])
+            for stage, slots in product(range(size.stages), [self._slots(replica, size.degree)])
         ]
         whole, free, domains = self._whole, self._free, self._domains
         blocks = self._blocks(places, free)
@@ -150,8 +151,8 @@ class Leftovers:
         for size in sizes:
             if size.degree not in most:
                 taken = stock.copy().take(size.degree, self._together * stages)
-                most[size.degree] = sum(map(itemgetter(1), taken)) // stages
-            if size.replicas <= most[size.degree]:
+                most[size.degree] = sum(map(itemgetter(1), taken))
+            if size.replicas * size.stages <= most[size.degree]:
                 yield size
 
     @cached_property
@@ -181,7 +182,7 @@ class Leftovers:
     def _replicas(self, guests: Sequence[GuestSize]) -> list[tuple[int, ...]]:
         """Choose each guest's replicas. The largest guest gets those with the most survivors."""
         before, result = self._regrouping.before, list[tuple[int, ...]]([()] * len(guests))
-        largest_first = sorted(range(len(guests)), key=lambda index: -guests[index].ranks)
+        largest_first = sorted(range(len(guests)), key=lambda index: -guests[index].gpus)
         for index, (group, _) in zip(largest_first, self._groups, strict=False):
             fullest = sorted(group, key=lambda r: (-self._own(r), r not in before))
             result[index] = tuple(sorted(fullest[: guests[index].replicas]))
@@ -213,7 +214,7 @@ class Leftovers:
             alike[self._regrouping.gpus[domain]].append(domain)
         stock, chosen = self._stock.copy(), list[int]()
         for size in guests:
-            for gpus, groups in stock.take(size.degree, size.replicas * self._shape.stages):
+            for gpus, groups in stock.take(size.degree, size.replicas * size.stages):
                 domain = alike[gpus].pop()
                 alike[gpus - groups * size.degree].append(domain)
                 chosen += [domain] * groups

@@ -8,25 +8,29 @@ Flags alone predict a peak too roughly to rule a layout out, so the second limit
 the ranks have measured theirs (`MegatronRules.memory`). Until then the planner tries the fastest
 layout, and the controller falls back if that runs out of memory.
 
+Where the peak would not fit, a replica may recompute the activations of some layers.
+
 `whole` is always the number of full replicas, and `guests` the number of guests.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable
+from functools import partial
 from math import ceil, inf
 from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.activations import Schedule, peak_activations
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import (
     SENT_GRADIENT_BYTES,
-    GuestSize,
-    guest_sizes,
+    interleaving_of,
+    size_of,
 )
-from everstep.elastic.planning.megatron_model import Load, load_of
+from everstep.elastic.planning.megatron_model import GuestSize, Load, load_of
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
-from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.elastic.protocol.plan import Plan
 
 STAGING_BYTES = 256 * 2**20
@@ -41,14 +45,16 @@ may use it, because the alternative is not to train at all."""
 LARGEST_UNCHECKED = 2.0
 """The most state that a guest's rank may hold while neither limit is known, as a multiple of a full
 replica's. A guest that runs out of memory costs a restart, after which the job has no guests."""
+MOST_FITS = 4
+"""The number of different amounts of recomputation that the planner compares for a replica."""
 
 _UNMEASURED = MemoryProfile(total=inf, usable=inf)
 
 
-class Schedule(NamedTuple):
-    """The microbatches that a replica runs in a step, and their group (0 for the script's own)."""
+class Fit(NamedTuple):
+    """A number of recomputed layers, and the largest microbatch group that then fits."""
 
-    microbatches: float
+    recomputed: int = 0
     group: int = 0
 
 
@@ -63,43 +69,44 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
         return f"with {what}, the full replicas need {_above_setting(state, limit)}"
     if profile is None:
         return ""
+    recomputed = whole_recomputation(shape, whole, guests)
     if guests:
-        peak, usable = whole_peak(shape, whole, guests), profile.usable
+        peak, usable = _peak_with(shape, whole, guests, recomputed), profile.usable
     else:
-        peak, usable = _lowest_peak(shape, whole), profile.total
+        peak, usable = _lowest_peak(shape, whole, recomputed), profile.total
     if peak <= usable:
         return ""
     return f"with {what} and activations, the full replicas need {_above_gpu(peak, usable)}"
 
 
-def _lowest_peak(shape: JobShape, whole: int) -> int:
+def _lowest_peak(shape: JobShape, whole: int, recomputed: int) -> int:
     """Return a low estimate of the peak without guests, or 0 if so many replicas are known to fit.
 
     A wrong refusal would stop the job, whereas a wrong attempt only costs restarts.
     """
-    rules, profile, load = rules_of(shape), _profile(shape), _load(shape)
+    profile = _profile(shape)
     if whole >= (profile.replicas or inf):
         return 0
-    share, largest = _share(shape, whole), largest_group(shape, whole)
-    if not rules.why_exact_batch:
-        share *= shape.fewest_samples(whole * shape.tensor) / shape.global_batch_size
+    largest = largest_group(shape, whole, 0, recomputed)
     healthy = _share(shape, max(shape.replicas, profile.replicas or 0))
-    before, after = (
-        _activations(shape, load, _schedule(shape, it, largest)) for it in (healthy, share)
-    )
+    before = _activations(shape, _schedule(shape, healthy, largest, recomputed))
+    after = _activations(shape, _schedule(shape, _share(shape, whole), largest, recomputed))
     # The measured peak may include buffers of a load or a save, which do not grow.
-    activations = profile.activations * before + min(1.0, profile.activations) * (after - before)
-    return round(_whole_at_rest(shape, whole, 0) + activations)
+    growth = min(1.0, profile.activations) * (after - before)
+    return round(_whole_at_rest(shape, whole, 0) + _measured(shape, before) + growth)
 
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
     """Explain why a guest of this size does not fit into memory, or return "" if it fits."""
     rules, limit = rules_of(shape), shape.rules.device_memory_bytes
     state, guest = guest_bytes(shape, size), f"a guest of {size.replicas} x TP{size.degree}"
+    if size.stages < shape.stages:
+        guest += f" x PP{size.stages}"
     if limit and state > limit:
         return f"{guest} needs {_above_setting(state, limit)}"
     if rules.memory is not None:
-        peak, usable = guest_peak(shape, size), rules.memory.usable
+        peak = guest_peak(shape, size, 0, guest_recomputation(shape, size))
+        usable = rules.memory.usable
         return f"{guest} needs {_above_gpu(peak, usable)}" if peak > usable else ""
     usual = whole_bytes(shape, shape.replicas)
     if limit or rules.keeps_every_guest or state - STAGING_BYTES <= LARGEST_UNCHECKED * usual:
@@ -110,16 +117,78 @@ def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
     )
 
 
-def largest_group(shape: JobShape, whole: int, guests: int = 0) -> int:
+def whole_fits(shape: JobShape, whole: int, guests: int) -> list[Fit]:
+    """Return the ways in which the full replicas can run, with the least recomputation first."""
+    most = _most_recomputed(shape) if whole < shape.replicas else 0
+    counts = range(whole_recomputation(shape, whole, guests), most + 1)
+    largest = partial(largest_group, shape, whole, guests)
+    return _fits(counts, largest, shape.stages, _share(shape, shape.replicas))
+
+
+def guest_fits(shape: JobShape, size: GuestSize) -> list[Fit]:
+    """Return the ways in which a guest can run, with the least recomputation first."""
+    counts = range(guest_recomputation(shape, size), _most_recomputed(shape, size) + 1)
+    return _fits(counts, partial(largest_guest_group, shape, size), size.stages, size.stages)
+
+
+def _fits(counts: range, largest: Callable[[int], int], stages: int, fewest: float) -> list[Fit]:
+    """Recompute more layers until any number of microbatches from `fewest` on needs no dummies."""
+    enough = stages + ceil((stages - 1) / max(1, fewest // stages))
+    fits = [Fit(counts[0], largest(counts[0]))]
+    for recomputed in counts[1:]:
+        if not 0 < fits[-1].group < enough or len(fits) == MOST_FITS:
+            break
+        if (group := largest(recomputed)) > fits[-1].group:
+            fits.append(Fit(recomputed, group))
+    return fits
+
+
+def whole_recomputation(shape: JobShape, whole: int, guests: int) -> int:
+    """Return the fewest layers that each rank of the full replicas must recompute."""
+    profile, peak = _profile(shape), partial(_peak_with, shape, whole, guests)
+    if whole >= shape.replicas or not (most := _most_recomputed(shape)):
+        return 0
+    if not guests and (whole >= (profile.replicas or inf) or peak(0) <= profile.total):
+        return 0
+    return _fewest_recomputed(peak, profile.usable, most)
+
+
+def guest_recomputation(shape: JobShape, size: GuestSize) -> int:
+    """Return the fewest layers that each rank of a guest must recompute."""
+    peak = partial(guest_peak, shape, size, 0)
+    return _fewest_recomputed(peak, _profile(shape).usable, _most_recomputed(shape, size))
+
+
+def _fewest_recomputed(peak: Callable[[int], int], usable: float, most: int) -> int:
+    """Return the fewest layers with which the `peak` fits, or else those with the lowest."""
+    if not most or peak(0) <= usable:
+        return 0
+    if peak(most) > usable:
+        return min(0, most, key=peak)
+    return bisect_left(range(most), True, key=lambda layers: peak(layers) <= usable)
+
+
+def _most_recomputed(shape: JobShape, size: GuestSize | None = None) -> int:
+    """Return how many layers a plan may have a rank of a guest, or of a full replica, recompute."""
+    rules, model = rules_of(shape), rules_of(shape).model
+    if model is None or rules.memory is None or rules.why_no_recomputation:
+        return 0
+    # The schedule that overlaps the experts' communication bypasses Megatron's recomputation.
+    if model.recomputed_layers or (model.ep_overlap and size is None):
+        return 0
+    return _load(shape, size).layers
+
+
+def largest_group(shape: JobShape, whole: int, guests: int = 0, recomputed: int = 0) -> int:
     """Return the largest microbatch group that fits the full replicas (`Interleaving.largest`)."""
-    groups, profile = _groups(shape), rules_of(shape).memory
+    groups, profile = _groups(shape, None), rules_of(shape).memory
     if profile is None or not groups:
         return groups[-1] if groups else 0
-    load, share = _load(shape), _share(shape, whole)
+    share = _share(shape, whole)
 
     def activations(group: int) -> float:
-        schedule = Schedule(_schedule(shape, share, group).microbatches, group)
-        return profile.activations * _activations(shape, load, schedule)
+        schedule = _schedule(shape, share, group, recomputed)._replace(group=group)
+        return _measured(shape, _activations(shape, schedule))
 
     # A larger group can even save memory, if it spares a short step its dummy microbatches.
     usable = max(profile.usable - _whole_at_rest(shape, whole, guests), activations(groups[0]))
@@ -128,22 +197,22 @@ def largest_group(shape: JobShape, whole: int, guests: int = 0) -> int:
     return groups[bisect_right(groups, usable, key=activations) - 1]
 
 
-def largest_guest_group(shape: JobShape, size: GuestSize) -> int:
+def largest_guest_group(shape: JobShape, size: GuestSize, recomputed: int = 0) -> int:
     """Return the largest microbatch group that fits a guest (`Interleaving.largest`)."""
-    groups, profile = _groups(shape), rules_of(shape).memory
+    groups, profile = _groups(shape, size), rules_of(shape).memory
     if profile is not None:
-        fitting = bisect_right(groups, profile.usable, key=lambda g: guest_peak(shape, size, g))
-        groups = groups[:fitting]
+        peak = partial(guest_peak, shape, size, recomputed=recomputed)
+        groups = groups[: bisect_right(groups, profile.usable, key=peak)]
     return groups[-1] if groups else 0
 
 
-def _groups(shape: JobShape) -> range:
-    """Return the script's microbatch group and the larger ones that the planner may choose."""
-    rules = rules_of(shape)
-    if not rules.microbatch_group or rules.keeps_microbatch_group:
+def _groups(shape: JobShape, size: GuestSize | None) -> range:
+    """Return the usual microbatch group and the larger ones that the planner may choose."""
+    stages, group, _ = interleaving_of(shape, size)
+    if not group or rules_of(shape).keeps_microbatch_group:
         return range(0)
-    # Only very long steps could use an even larger group, and they lose little to dummies.
-    return range(rules.microbatch_group, max(rules.microbatch_group + 1, 4 * shape.stages))
+    # A group of twice the stages could be cut in two.
+    return range(group, max(group + 1, 2 * stages))
 
 
 def _above_setting(state: int, limit: int) -> str:
@@ -175,25 +244,26 @@ def whole_peak(
 ) -> int:
     """Return a full replica's peak. Without a `schedule`, the full replicas run the whole batch."""
     if schedule is None:
-        schedule = _schedule(shape, _share(shape, whole), largest_group(shape, whole, guests))
-    activations = _profile(shape).activations * _activations(shape, _load(shape), schedule)
+        return _peak_with(shape, whole, guests, 0)
+    activations = _measured(shape, _activations(shape, schedule))
     return round(_whole_at_rest(shape, whole, guests) + activations)
 
 
-def guest_peak(shape: JobShape, size: GuestSize, group: int = 0) -> int:
+def _peak_with(shape: JobShape, whole: int, guests: int, recomputed: int) -> int:
+    largest = largest_group(shape, whole, guests, recomputed)
+    schedule = _schedule(shape, _share(shape, whole), largest, recomputed)
+    return whole_peak(shape, whole, guests, schedule)
+
+
+def guest_peak(shape: JobShape, size: GuestSize, group: int = 0, recomputed: int = 0) -> int:
     """Return a guest's peak with this microbatch group, however many microbatches it runs."""
     profile, load = _profile(shape), _load(shape, size)
     per_parameter = profile.other_state / sum(_load(shape).parameters)
     if (model := rules_of(shape).model) is not None:
         per_parameter += model.guest_weight_bytes + profile.trained * model.gradient_bytes
     state = per_parameter * sum(load.parameters) + STAGING_BYTES
-    activations = profile.activations * _activations(shape, load, Schedule(inf, group))
+    activations = _measured(shape, _activations(shape, Schedule(inf, group, recomputed), size))
     return round(profile.outside + _link_bytes(1) + state + activations)
-
-
-def guest_group(shape: JobShape, microbatches: int) -> int:
-    """Return the group with which a guest runs so many microbatches."""
-    return _schedule(shape, microbatches, microbatches).group
 
 
 def _whole_at_rest(shape: JobShape, whole: int, guests: int) -> float:
@@ -217,15 +287,16 @@ def _link_bytes(guests: int) -> int:
     return LINK_BYTES + guests * LINK_BYTES_PER_GUEST if guests else 0
 
 
-def _activations(shape: JobShape, load: Load, schedule: Schedule) -> float:
-    """Return the activations of the first stage or of the last, whichever has more."""
-    rules, chunks = rules_of(shape), shape.chunks
-    # These are the forward passes before the first backward pass (`get_pp_rank_microbatches`).
-    in_last = (chunks - 1) * (schedule.group or rules.microbatch_group) + 1
-    in_first = in_last + (shape.stages - 1) * (2 if chunks > 1 else 1)
-    passes, of_chunk = schedule.microbatches * chunks, load.kept / chunks
-    kept = max(min(in_first, passes) * of_chunk, min(in_last, passes) * of_chunk + load.logits)
-    return (kept + load.recomputed) * shape.micro_batch_size / rules.context
+def _activations(shape: JobShape, schedule: Schedule, size: GuestSize | None = None) -> float:
+    """Return the estimated activations of a guest, or else of a full replica."""
+    stages, group, _ = interleaving_of(shape, size)
+    schedule = schedule._replace(group=schedule.group or group or stages)
+    peak = peak_activations(_load(shape, size), stages, (size or shape).chunks, schedule)
+    return peak * shape.micro_batch_size / rules_of(shape).context
+
+
+def _measured(shape: JobShape, activations: float) -> float:
+    return _profile(shape).activations * activations
 
 
 def _load(shape: JobShape, size: GuestSize | None = None) -> Load:
@@ -239,11 +310,11 @@ def _share(shape: JobShape, whole: int) -> float:
     return shape.global_batch_size / shape.micro_batch_size * rules_of(shape).context / whole
 
 
-def _schedule(shape: JobShape, microbatches: float, largest: int) -> Schedule:
+def _schedule(shape: JobShape, microbatches: float, largest: int, recomputed: int) -> Schedule:
     """Return how a replica runs its share of the microbatches, with groups up to `largest`."""
-    interleaving = Interleaving(shape.stages, rules_of(shape).microbatch_group, largest)
+    interleaving = interleaving_of(shape, None, largest)
     count = interleaving.padded(ceil(microbatches))
-    return Schedule(count, interleaving.group_for(count))
+    return Schedule(count, interleaving.group_for(count), recomputed)
 
 
 def _profile(shape: JobShape) -> MemoryProfile:
@@ -258,15 +329,15 @@ def profile_of(shape: JobShape, plan: Plan, reading: MemoryReading) -> MemoryPro
     whole, guests = len(plan.full_tp_replicas), len(plan.guests)
     weights, for_training = _whole_state(shape, whole, guests)
     trained = min(1.0, max(0.0, reading.resting - weights) / for_training) if for_training else 1.0
-    schedule = _planned_schedule(shape, plan, reading.samples)
+    schedule = _fullest_schedule(shape, plan, reading.samples)
     return MemoryProfile(
         total=float(reading.total),
         usable=float(reading.total - min(reading.free, FRAGMENTATION * reading.total)),
         outside=float(reading.outside - _link_bytes(guests)),
         other_state=reading.resting - weights - trained * for_training,
         trained=trained,
-        activations=(reading.peak - reading.resting) / _activations(shape, _load(shape), schedule),
-        replicas=whole,
+        activations=(reading.peak - reading.resting) / _activations(shape, schedule),
+        replicas=None if schedule.recomputed else whole,
     )
 
 
@@ -278,23 +349,33 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
     profile, guests, snapshots = _profile(shape), len(plan.guests), plan.snapshots
     assert snapshots is not None
     # A repeated step may be larger than the plan's others.
-    deferred = min([snapshots.deferred, *(count for _, count in snapshots.deferred_before)])
-    samples = sum(plan.batch_split) + (snapshots.deferred - deferred) * shape.micro_batch_size
-    schedule = _planned_schedule(shape, plan, samples)
+    caught_up = max([snapshots.caught_up, *(more for _, _, more in snapshots.deferred_before)])
+    samples = sum(plan.batch_split) + (snapshots.deferred + caught_up) * shape.micro_batch_size
+    schedule = _fullest_schedule(shape, plan, samples)
     outside = round(profile.outside) + _link_bytes(guests)
     of_whole = whole_peak(shape, len(plan.full_tp_replicas), guests, schedule) - outside
     of_guests = 0
-    for guest, size in zip(plan.guests, guest_sizes(plan), strict=True):
-        peak = guest_peak(shape, size, guest_group(shape, guest.microbatches))
+    for guest in plan.guests:
+        size, count = size_of(shape, plan, guest), guest.microbatches
+        group = interleaving_of(shape, size, count).group_for(count)
+        peak = guest_peak(shape, size, group, guest.recomputed)
         of_guests = max(of_guests, peak - round(profile.outside) - _link_bytes(1))
     return round(profile.total) - outside, of_whole, of_guests
+
+
+def _fullest_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
+    """Return the schedule with the highest peak among the steps of up to `samples` under `plan`."""
+    sizes = samples, min(samples, sum(plan.batch_split))
+    schedules = (_planned_schedule(shape, plan, size) for size in sizes)
+    return max(schedules, key=partial(_activations, shape))
 
 
 def _planned_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
     """Return how the full replicas of `plan` run a step of `samples`, even if it planned others."""
     assert plan.snapshots is not None
-    batch = sum(plan.batch_split)
-    microbatches = batch // shape.micro_batch_size * rules_of(shape).context
-    microbatches -= sum(len(guest.replicas) * guest.microbatches for guest in plan.guests)
-    share = microbatches * samples / (len(plan.full_tp_replicas) * batch)
-    return _schedule(shape, max(1.0, share), plan.snapshots.microbatch_group)
+    planned, size = sum(plan.batch_split), shape.micro_batch_size
+    of_guests = sum(len(guest.replicas) * guest.microbatches for guest in plan.guests)
+    left = samples // size * rules_of(shape).context - of_guests * min(samples, planned) / planned
+    change = (samples - planned) // size - plan.snapshots.deferred
+    share = max(1.0, left / len(plan.full_tp_replicas))
+    return _schedule(shape, share, *plan.snapshots.schedule_for(change))

@@ -20,7 +20,7 @@ from itertools import chain, zip_longest
 from operator import itemgetter
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
+from everstep.elastic.planning.explain import explain_change, explain_first_plan, few, recomputing
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.choice import (
     MegatronChoice,
@@ -32,11 +32,13 @@ from everstep.elastic.planning.megatron.locality import needs_spares
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
 from everstep.elastic.planning.megatron.module_choice import describe_modules
 from everstep.elastic.planning.megatron.step import (
+    batch_sizes,
     running_step,
     slowed_time,
     split_samples,
     tolerance_hint,
 )
+from everstep.elastic.planning.megatron.timing import Run
 from everstep.elastic.planning.placement import Choice, Row, layout_of
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.situation import Situation
@@ -344,6 +346,8 @@ def _snapshot_plan(
     state, fallback, agents = restart.state, restart.fallback, restart.agents
     needed = set(nodes).union(*state.holders, *(fallback.holders if fallback else ()))
     staying = () if rules_of(shape).why_new_processes else sorted(nodes)
+    usual = choice.step.whole if choice.step else Run()
+    larger = choice.step.catch_up.whole if choice.step and choice.step.catch_up else Run()
     return SnapshotPlan(
         servers={node: agents[node].snapshots for node in sorted(needed)},
         buddies=buddy_ring({node: agents[node].rack for node in nodes}, rules_of(shape).fabrics),
@@ -355,8 +359,12 @@ def _snapshot_plan(
         fallback=fallback.snapshot if fallback else None,
         guests=choice.guests,
         why_no_guests=refused,
-        microbatch_group=choice.step.group if choice.step else 0,
+        microbatch_group=usual.group,
+        recomputed=usual.recomputed,
         deferred=choice.step.deferred if choice.step else 0,
+        caught_up=choice.step.caught_up if choice.step else 0,
+        catch_up_group=larger.group,
+        catch_up_recomputed=larger.recomputed,
         rendezvous={node: agents[node].rendezvous for node in staying},
     )
 
@@ -383,9 +391,11 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
         if count > 1:
             start = first - first % together
             who = f"{count} of the replicas {start} to {start + together - 1} run"
-        degree = len(choice.placement.active[first])
-        each = " each" * (count > 1)
-        return f"{who} as a guest at TP{degree} with {_microbatches(guest.microbatches)}{each}"
+        sizes = f"TP{len(choice.placement.active[first])}"
+        if guest.stages:
+            sizes += f" x PP{guest.stages}"
+        work = _microbatches(guest.microbatches) + " each" * (count > 1)
+        return f"{who} as a guest at {sizes} with {work}{recomputing(guest.recomputed)}"
 
     if choice.guests:
         yield ", ".join(few(map(words, choice.guests)))
@@ -396,17 +406,23 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
 def _batch(shape: JobShape, choice: MegatronChoice) -> str:
     if (step := choice.step) is None:
         return f"the job has {describe_modules(shape, choice.placement.rows)}"
-    text = f"{_microbatches(step.whole_microbatches)} per {'full ' * bool(choice.guests)}replica"
-    if step.group:
-        text += f" in groups of {step.group}"
+    whole = step.whole
+    text = f"{_microbatches(whole.microbatches)} per {'full ' * bool(choice.guests)}replica"
+    text += _schedule(whole)
     if step.dummies:
-        slots = step.whole_microbatches * choice.whole // rules_of(shape).context
+        slots = whole.microbatches * choice.whole // rules_of(shape).context
         text += f" ({step.dummies} of {slots} are dummy microbatches)"
-    if step.deferred:
-        samples = shape.global_batch_size - step.deferred * shape.micro_batch_size
-        text += f", so a step has {samples} of {shape.global_batch_size} samples"
+    if step.catch_up:
+        larger = step.catch_up.whole
+        text += f", or {larger.microbatches}{_schedule(larger)} to catch up"
+        text += f", for {batch_sizes(shape, step)}"
     hint = tolerance_hint(shape, choice.whole, choice.guest_sizes)
     return f"{text}; {hint}" if hint else text
+
+
+def _schedule(run: Run) -> str:
+    groups = f" in groups of up to {run.group}" if run.group else ""
+    return groups + recomputing(run.recomputed)
 
 
 def _microbatches(count: int) -> str:

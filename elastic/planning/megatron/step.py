@@ -1,13 +1,11 @@
 """The split of a step's microbatches on Megatron's loop, and the step's duration. Pure.
 
-All full-TP replicas run the same number of microbatches, and those with fewer real ones add dummy
-microbatches. So reduced-TP replicas (guests) shorten a step only if they take enough for every
-full-TP replica to run one microbatch less. With train.batch_tolerance, the job can instead defer
-the last few microbatches to the next step.
+All full replicas run the same number of microbatches, and those with fewer real ones add dummy
+microbatches. So guests shorten a step only if they take enough for every full replica to run one
+microbatch less. With train.batch_tolerance, the job can instead alternate between a smaller and a
+larger batch that need no dummies (`elastic.protocol.deferral`).
 
-A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`. A reduced-TP replica takes that
-time multiplied by its relative microbatch time, plus the time of its transfers
-(`elastic.planning.megatron.guest_costs`). The slowest replica determines the step time.
+The slowest replica determines the step time (`elastic.planning.megatron.timing`).
 """
 
 from __future__ import annotations
@@ -16,20 +14,25 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from functools import partial
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import (
-    GuestSize,
-    guest_sizes,
-    pace,
-    transfer_time,
+    guest_size,
+    size_of,
 )
-from everstep.elastic.planning.megatron.memory import largest_group, largest_guest_group
+from everstep.elastic.planning.megatron.memory import Fit, guest_fits, whole_fits
 from everstep.elastic.planning.megatron.module_choice import least_throughput
-from everstep.elastic.planning.placement import Row
-from everstep.elastic.protocol.interleaving import Interleaving
+from everstep.elastic.planning.megatron.timing import (
+    ROUNDING,
+    Run,
+    Runner,
+    guest_runner,
+    whole_runner,
+)
+from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.planning.placement import Row, stages_in
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.health.events import DeviceId
@@ -38,8 +41,6 @@ BISECTIONS = 40
 """The number of bisection steps, enough to separate the times of any two microbatch counts."""
 LARGEST_TOLERANCE = 0.5
 """The largest value that train.batch_tolerance accepts."""
-ROUNDING = 1e-9
-"""A fraction of a microbatch that is larger than any floating-point error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,77 +50,74 @@ class Step:
     Times are relative to a step of the job without failures.
     """
 
-    microbatches: tuple[int, ...]
-    """The microbatches per replica of each guest."""
-    whole_microbatches: int
-    """The microbatches that each full replica runs, including dummy microbatches."""
+    whole: Run
+    guests: tuple[Run, ...]
     dummies: int
     """The dummy microbatches of all full replicas together."""
-    group: int
-    """The full replicas' group in the interleaved schedule, or 0 for the script's own."""
     deferred: int
-    """The microbatches of the global batch that are left for the next step."""
-    whole_time: float
-    guest_times: tuple[float, ...]
-    throughput: float
-    """The samples per second, relative to the job without failures."""
+    """The microbatches of the global batch that are left for later. Negative when catching up."""
+    catch_up: Step | None = None
+    """The larger step that runs whenever enough has been deferred."""
 
     @property
     def time(self) -> float:
         """The time of the step, which is that of its slowest replica."""
-        return max((self.whole_time, *self.guest_times))
+        return max(run.time for run in (self.whole, *self.guests))
 
+    @property
+    def microbatches(self) -> tuple[int, ...]:
+        """The microbatches per replica of each guest."""
+        return tuple(run.microbatches for run in self.guests)
 
-class _Runner(NamedTuple):
-    """The timing model of all full-TP replicas, or of one group of reduced-TP replicas.
+    @property
+    def caught_up(self) -> int:
+        """The microbatches by which `catch_up` exceeds the global batch."""
+        return -self.catch_up.deferred if self.catch_up else 0
 
-    `streams` is their data-parallel size: the number of replicas divided by the CP size. Each
-    data-parallel rank runs at least `fewest` microbatches, and takes the time `fixed + pace *
-    microbatches`.
-    """
-
-    streams: int
-    pace: float
-    fixed: float
-    interleaving: Interleaving
-    fewest: int = 0
-
-    def time(self, microbatches: int) -> float:
-        return self.fixed + self.pace * microbatches if microbatches else 0.0
-
-    def each(self, microbatches: int) -> int:
-        """Return how many each data-parallel rank runs of these, including dummy microbatches."""
-        return self.interleaving.padded(-(-microbatches // self.streams))
-
-    def most(self, time: float) -> int:
-        """Return how many microbatches each data-parallel rank can run within `time`."""
-        fitting = int((time - self.fixed) / self.pace + ROUNDING)
-        return max(self.fewest, self.interleaving.runnable(fitting))
+    @property
+    def throughput(self) -> float:
+        """The samples per second in the long run, relative to the job without failures."""
+        if self.catch_up is None:
+            return 1 / self.time
+        larger = self.deferred / (self.deferred + self.caught_up)
+        return 1 / ((1 - larger) * self.time + larger * self.catch_up.time)
 
 
 def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> Step:
-    """Split the microbatches among `whole` full-TP replicas and the reduced-TP ones in `guests`.
+    """Split the microbatches among `whole` full replicas and the `guests`.
 
     The split gives the highest throughput. Guests take no more microbatches than necessary,
     because their speed is only an estimate. Those that are not needed get none, unless
     `keeps_every_guest` is set.
     """
-    world = _world(shape, whole, largest_group(shape, whole, len(guests)))
-    runners, total = _guests(shape, whole, guests), _total(shape)
+    world, total = whole_runner(shape, whole, whole_fits(shape, whole, len(guests))), _total(shape)
+    by_size = {
+        size: guest_runner(shape, size, guest_fits(shape, size), whole, len(guests))
+        for size in set(guests)
+    }
+    runners = [by_size[size] for size in guests]
     exact = _timed(shape, world, runners, _guest_counts(total, world, runners), 0)
-    if not (deferrable := _deferrable(shape, whole)):
+    if not (tolerated := _tolerated(shape, whole)):
         return exact
-    # The largest batch with which no full replica waits or runs a dummy microbatch.
-    each = exact.whole_microbatches
-    if exact.whole_time == exact.time:
-        each = world.interleaving.runnable(each - 1)
-    time = world.time(each)
-    smaller = sum(runner.streams * runner.most(time) for runner in (world, *runners))
-    if time < _healthy_time(shape) or not 0 < total - smaller <= deferrable:
+    # The largest batch below it with which no full replica waits or runs a dummy microbatch.
+    healthy = _healthy_time(shape)
+    time = world.run(world.most_before(exact.time * healthy)).time
+    deferred = total - sum(runner.streams * runner.most(time) for runner in (world, *runners))
+    if time < healthy or not 0 < deferred <= tolerated:
         return exact
-    counts = [runner.most(time) for runner in runners]
-    tolerant = _timed(shape, world, runners, counts, total - smaller)
+    with_deferred = partial(_timed, shape, world, runners, [it.most(time) for it in runners])
+    # Real microbatches take the place of the dummies that the global batch would have.
+    if not (caught_up := min(tolerated, with_deferred(0).dummies)):
+        return exact
+    tolerant = replace(with_deferred(deferred), catch_up=with_deferred(-caught_up))
     return tolerant if tolerant.throughput > exact.throughput + ROUNDING else exact
+
+
+def batch_sizes(shape: JobShape, step: Step) -> str:
+    """Describe the two batch sizes of a step that defers samples."""
+    batch, size = shape.global_batch_size, shape.micro_batch_size
+    smaller, larger = batch - step.deferred * size, batch + step.caught_up * size
+    return f"steps of {smaller} or {larger} samples instead of {batch}"
 
 
 def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> str:
@@ -128,71 +126,47 @@ def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> 
     step = plan_step(replace(shape, batch_tolerance=LARGEST_TOLERANCE), whole, guests)
     if round(step.throughput, 3) <= round(present, 3):
         return ""
-    tolerance = math.ceil(100 * step.deferred / _total(shape)) / 100
-    samples = shape.global_batch_size - step.deferred * shape.micro_batch_size
+    tolerance = math.ceil(100 * max(step.deferred, step.caught_up) / _total(shape)) / 100
     return (
         f"train.batch_tolerance={tolerance:g} would raise the throughput from {present:.1%} to "
-        f"{step.throughput:.1%}, with {samples} of {shape.global_batch_size} samples in a step"
+        f"{step.throughput:.1%}, with {batch_sizes(shape, step)}"
     )
 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
-    """Estimate the step time of `plan`, with the current speed of its reduced-TP replicas.
+    """Estimate the steps of `plan` as it has split them, with the current speed of its guests."""
+    snapshots, whole = plan.snapshots, len(plan.full_tp_replicas)
+    assert snapshots is not None
 
-    The plan's split of the microbatches is kept.
-    """
-    sizes = guest_sizes(plan)
-    assert plan.snapshots is not None
-    whole, counts = len(plan.full_tp_replicas), [guest.microbatches for guest in plan.guests]
-    world = _world(shape, whole, plan.snapshots.microbatch_group)
-    return _timed(shape, world, _guests(shape, whole, sizes), counts, plan.snapshots.deferred)
+    def runner(guest: Guest) -> Runner:
+        fit = Fit(guest.recomputed, guest.microbatches)
+        return guest_runner(shape, size_of(shape, plan, guest), [fit], whole, len(plan.guests))
 
+    runners, counts = [*map(runner, plan.guests)], [guest.microbatches for guest in plan.guests]
 
-def _world(shape: JobShape, whole: int, largest: int) -> _Runner:
-    """Return the timing model of `whole` full replicas, whose groups may be up to `largest`."""
-    rules = rules_of(shape)
-    interleaving = Interleaving(shape.stages, rules.microbatch_group, largest)
-    return _Runner(whole // rules.context, 1.0, _bubble(shape), interleaving)
+    def with_deferred(deferred: int) -> Step:
+        group, recomputed = snapshots.schedule_for(-deferred)
+        world = whole_runner(shape, whole, [Fit(recomputed, group)])
+        return _timed(shape, world, runners, counts, deferred)
 
-
-def _guests(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> list[_Runner]:
-    """Return the timing model of each guest."""
-    rules = rules_of(shape)
-
-    def runner(size: GuestSize) -> _Runner:
-        slowness, largest = pace(shape, size), largest_guest_group(shape, size)
-        interleaving = Interleaving(shape.stages, rules.microbatch_group, largest)
-        return _Runner(
-            streams=size.replicas // rules.context,
-            pace=slowness,
-            fixed=slowness * _bubble(shape) + transfer_time(shape, size, whole, len(guests)),
-            interleaving=interleaving,
-            fewest=interleaving.padded(1) if rules.keeps_every_guest else 0,
-        )
-
-    by_size = {size: runner(size) for size in set(guests)}
-    return [by_size[size] for size in guests]
+    catch_up = with_deferred(-snapshots.caught_up) if snapshots.caught_up else None
+    return replace(with_deferred(snapshots.deferred), catch_up=catch_up)
 
 
 def _timed(
-    shape: JobShape, world: _Runner, guests: Sequence[_Runner], counts: Sequence[int], deferred: int
+    shape: JobShape, world: Runner, guests: Sequence[Runner], counts: Sequence[int], deferred: int
 ) -> Step:
     """Estimate a step in which the guests run these numbers of microbatches."""
-    batch, healthy = _total(shape) - deferred, _healthy_time(shape)
-    left = batch - sum(guest.streams * count for guest, count in zip(guests, counts, strict=True))
-    each = world.each(left)
-    group = world.interleaving.group_for(each)
-    times = [guest.time(count) for guest, count in zip(guests, counts, strict=True)]
-    return Step(
-        microbatches=tuple(counts),
-        whole_microbatches=each,
-        dummies=each * world.streams - left,
-        group=0 if group == world.interleaving.group else group,
-        deferred=deferred,
-        whole_time=world.time(each) / healthy,
-        guest_times=tuple(time / healthy for time in times),
-        throughput=batch / _total(shape) * healthy / max([world.time(each), *times]),
-    )
+    healthy, shares = _healthy_time(shape), list(zip(guests, counts, strict=True))
+
+    def relative(run: Run) -> Run:
+        return run._replace(time=run.time / healthy)
+
+    left = _total(shape) - deferred - sum(guest.streams * count for guest, count in shares)
+    whole = relative(world.share(left))
+    runs = {(it, count): relative(it.run(count)) if count else Run() for it, count in set(shares)}
+    dummies = whole.microbatches * world.streams - left
+    return Step(whole, tuple(runs[share] for share in shares), dummies, deferred)
 
 
 def slowed_time(
@@ -213,18 +187,19 @@ def slowed_time(
         groups[replica // together].append(row)
     whole, guests = list[float](), list[tuple[GuestSize, float]]()
     for group in groups.values():
-        size = GuestSize(len(group), len(group[0]) // shape.stages)
+        stages = stages_in(group[0])
+        size = guest_size(shape, len(group), len(group[0]) // stages, stages)
         slowest = max(slowness.get(member.device, 1.0) for row in group for _, member in row)
-        if size == (together, shape.tensor):
+        if size.gpus == together * shape.tensor * shape.stages:
             whole.append(slowest)
         else:
             guests.append((size, slowest))
     step = plan_step(shape, len(whole) * together, [size for size, _ in guests])
-    slowed = (time * slow for time, (_, slow) in zip(step.guest_times, guests, strict=True))
-    return max([step.whole_time * max(whole), *slowed]) / (1 - step.deferred / _total(shape))
+    slowed = (run.time * slow for run, (_, slow) in zip(step.guests, guests, strict=True))
+    return max([step.whole.time * max(whole), *slowed]) / step.time / step.throughput
 
 
-def _guest_counts(total: int, world: _Runner, guests: Sequence[_Runner]) -> list[int]:
+def _guest_counts(total: int, world: Runner, guests: Sequence[Runner]) -> list[int]:
     """Return the fewest microbatches for each guest that give the shortest step of `total`."""
     if not guests:
         return []
@@ -236,15 +211,16 @@ def _guest_counts(total: int, world: _Runner, guests: Sequence[_Runner]) -> list
     def of_all(time: float) -> int:
         return world.streams * world.most(time) + of_guests(time)
 
-    step_time = _earliest(lambda time: of_all(time) >= total, world.time(world.each(total) + 1))
+    step_time = _earliest(lambda time: of_all(time) >= total, world.share(total).time + 1)
     needed = total - world.streams * world.most(step_time)
     guest_time = _earliest(lambda time: of_guests(time) >= needed, step_time)
-    counts, surplus = [guest.most(guest_time) for guest in guests], of_guests(guest_time) - needed
+    most = {kind: kind.most(guest_time) for kind in kinds}
+    fewer = {kind: kind.most_before(kind.run(most[kind]).time) for kind in kinds}
+    counts, surplus = [most[guest] for guest in guests], of_guests(guest_time) - needed
     # Guests of one size reach each count at the same time, but not all of them need to reach it.
     for index, guest in reversed(list(enumerate(guests))):
-        fewer = max(guest.fewest, guest.interleaving.runnable(counts[index] - 1))
-        if (spared := guest.streams * (counts[index] - fewer)) <= surplus:
-            counts[index], surplus = fewer, surplus - spared
+        if (spared := guest.streams * (counts[index] - fewer[guest])) <= surplus:
+            counts[index], surplus = fewer[guest], surplus - spared
     return counts
 
 
@@ -264,21 +240,17 @@ def _total(shape: JobShape) -> int:
     return shape.global_batch_size // shape.micro_batch_size
 
 
-def _deferrable(shape: JobShape, whole: int) -> int:
-    """Return how many microbatches a job with `whole` full replicas may defer to the next step."""
+def _tolerated(shape: JobShape, whole: int) -> int:
+    """Return by how many microbatches a step of `whole` full replicas may miss the global batch."""
     if rules_of(shape).why_exact_batch:
         return 0
     samples = shape.global_batch_size - shape.fewest_samples(whole * shape.tensor)
     return samples // shape.micro_batch_size
 
 
-def _bubble(shape: JobShape) -> float:
-    return (shape.stages - 1) / shape.chunks
-
-
 def _healthy_time(shape: JobShape) -> float:
-    world = _world(shape, shape.replicas, largest_group(shape, shape.replicas, 0))
-    return world.time(world.each(_total(shape)))
+    world = whole_runner(shape, shape.replicas, whole_fits(shape, shape.replicas, 0))
+    return world.share(_total(shape)).time
 
 
 def split_samples(

@@ -38,16 +38,18 @@ class AlternativeAction(Struct, frozen=True, kw_only=True):
 
 
 class PlannedGuest(Struct, frozen=True, kw_only=True):
-    """A replica, or a group of replicas, that trains at a reduced TP degree on Megatron's loop."""
+    """A replica, or a group of replicas, that trains on fewer GPUs on Megatron's loop."""
 
     replicas: Sequence[int]
     """The numbers of the replicas that form this reduced-TP guest."""
     degree: int
-    """The reduced TP degree at which the guest replica trains."""
+    """The TP degree at which the guest replica trains."""
     samples: int
     """The number of samples that the reduced-TP guest replica computes in each step."""
     batch: int
     """The global batch size."""
+    stages: int | UnsetType = UNSET
+    """The guest's number of pipeline stages, if it has fewer than the job."""
 
 
 class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
@@ -133,6 +135,10 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     deferred_samples: int | UnsetType = UNSET
     """On Megatron's loop, the samples by which a step falls short of the largest global batch
     (train.batch_tolerance)."""
+    caught_up_samples: int | UnsetType = UNSET
+    """The samples by which a step exceeds that batch when it catches up."""
+    recomputed_layers: int | UnsetType = UNSET
+    """The most layers that a rank recomputes to fit into memory, beyond the script's settings."""
 
 
 class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):

@@ -68,8 +68,8 @@ def record_weights(folder):
         if not assignment.plan.guests:
             return
         named = {
-            f"{assignment.place.stage} {number} {name}": tensor.detach().cpu()
-            for number, chunk in enumerate(model)
+            _global_name(chunk, name): tensor.detach().cpu()
+            for chunk in model
             for name, tensor in chunk.state_dict().items()
             if isinstance(tensor, torch.Tensor) and "_extra_state" not in name
         }
@@ -95,6 +95,17 @@ def record_weights(folder):
             model[0].finish_grad_sync = lambda **named: (write(rank, model), finish(**named))
 
     GuestRank._compute, Steps.training_begins = computing, beginning
+
+
+def _global_name(chunk, name):
+    """The name that a tensor has without pipeline parallelism."""
+    from megatron.core.utils import unwrap_model
+
+    model = unwrap_model(chunk)
+    if model.share_embeddings_and_output_weights:
+        name = name.replace("output_layer.weight", "embedding.word_embeddings.weight")
+    layers = model.decoder.layers
+    return re.sub(r"(?<=decoder\.layers\.)\d+", lambda n: f"{layers[int(n[0])].layer_number}", name)
 
 
 def steps_with_equal_weights(job):

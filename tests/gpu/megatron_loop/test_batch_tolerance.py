@@ -18,8 +18,6 @@ from tests.gpu.megatron_loop.test_reruns_from_memory import anomalies, wrong
 from tests.gpu.megatron_loop.test_updates import run_with, update
 from tests.gpu.stock_megatron.oracle import run_stock
 
-pytestmark = pytest.mark.chaos
-
 UNSIZED = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
 FLAGS = f"{UNSIZED} {SHARDED} --lr-warmup-samples 20 --samples 400"
 SAVES = "--save saved --load saved --save-interval 100"
@@ -67,6 +65,9 @@ def check_like_stock(job, *flags, **options):
     Returns what Megatron has logged.
     """
     runs, log = [], {}
+    # Megatron derives its iterations from the samples and the batch size.
+    total = int(re.search(r"--train-samples (\d+)", " ".join(flags))[1])
+    flags = *flags, f"--lr-decay-samples {total} --train-samples {2 * total}"
     for size, last in stretches(job):
         more = f"{SAVES} --global-batch-size {size} --exit-interval {last}"
         runs.append(run_stock(job.folder / "stock", *flags, more, **OPTIONS, **options))
@@ -75,8 +76,19 @@ def check_like_stock(job, *flags, **options):
     return log
 
 
+def test_steps_catch_up_so_that_a_run_ends_on_its_last_sample_and_learning_rate(tmp_path):
+    """The last step has no successor that could catch up, and the data has no sample to spare."""
+    flags = FLAGS, "--train-samples 45 --global-batch-size 9 --samples 45 --eval-iters 0"
+    faults = [kill(2, "backward", 1)]
+    job = run_job(tmp_path, *flags, gpus=3, settings=TOLERANCE, faults=faults, **OPTIONS)
+    assert sizes(job) == [9, 9, 8, 10, 9], job.run.output
+    assert job.run.steps[-1]["learning_rate"] == 0
+    check_like_stock(job, *flags)
+
+
+@pytest.mark.chaos
 def test_a_job_shrinks_grows_and_moves_to_torchrun_with_each_sample_once(tmp_path):
-    """3 replicas have 3 microbatches each, and 2 run 4 instead of 5."""
+    """3 replicas have 3 microbatches each, and 2 run 4 and 5 in turn."""
     flags = FLAGS, EXPERTS, "--micro-batch-size 2 --train-samples 216 --global-batch-size 18", SAVES
     job = run_job(
         tmp_path,
@@ -89,10 +101,10 @@ def test_a_job_shrinks_grows_and_moves_to_torchrun_with_each_sample_once(tmp_pat
         **OPTIONS,
     )
     assert job.run.summary["outcome"] == "saved", job.run.output
-    assert [size for size, _ in stretches(job)] == [18, 16, 18]
-    assert sum(sizes(job)) % 18
+    assert (sizes(job)[:6], sizes(job)[-1]) == ([18, 18, 16, 20, 16, 20], 18)
+    assert sum(sizes(job)) in (178, 180)
     log = check_like_stock(job, *flags)
-    smaller = sizes(job).index(16) + 2
+    smaller = sizes(job).index(20) + 1
     line = re.findall(rf"iteration +{smaller}/.*", job.run.output)[-1]
     for name in "load_balancing_loss", "z_loss":
         value = float(re.search(rf"\| {name}: (\S+)", line)[1])
@@ -121,15 +133,17 @@ def forget_abandoned_samples():
 
 
 @pytest.mark.parametrize("loss", ["--mean-loss", "--calculate-per-token-loss"])
-def test_a_guest_takes_its_share_of_a_smaller_batch(tmp_path, loss):
-    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 40 --global-batch-size 8"
+@pytest.mark.chaos
+def test_a_guest_takes_its_share_of_smaller_and_larger_batches(tmp_path, loss):
+    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 54 --global-batch-size 9"
     faults = [kill(2, "backward", 1)]
-    job = guests.run_with_guests(tmp_path, *flags, gpus=4, settings=TOLERANCE, faults=faults)
-    assert guests.degrees(job) == [[2, 2], [2, 1]], job.run.output
-    assert sizes(job) == [8, 8, 7, 7, 7]
+    job = guests.run_with_guests(tmp_path, *flags, gpus=6, settings=TOLERANCE, faults=faults)
+    assert guests.degrees(job) == [[2, 2, 2], [2, 1, 2]], job.run.output
+    assert sizes(job) == [9, 9, 8, 10, 8, 10]
     check_like_stock(job, *flags, ranks=2, checkout=installed())
 
 
+@pytest.mark.chaos
 def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
     """The last ranks must not take the first smaller batch for a step of the ramp, and exit."""
     flags = UNSIZED, "--train-iters 8 --samples 400 --num-workers 1"
@@ -141,9 +155,10 @@ def test_deferring_begins_after_a_ramp_and_survives_a_failure_there(tmp_path):
     assert (first.run.summary["outcome"], sizes(first)) == ("saved", [3, 3, 3]), first.run.output
     job = run(faults=faults)
     assert job.run.summary["outcome"] == "completed", job.run.output
-    assert sizes(job) == [3, 3, 3, 8, 8, 8, 8, 8]
+    assert sizes(job) == [3, 3, 3, 8, 10, 8, 10, 9]
 
 
+@pytest.mark.chaos
 def test_a_rerun_on_all_replicas_keeps_the_smaller_batch_of_its_first_attempt(tmp_path):
     flags = FLAGS, "--train-samples 81 --global-batch-size 9"
     job = run_job(
@@ -157,30 +172,35 @@ def test_a_rerun_on_all_replicas_keeps_the_smaller_batch_of_its_first_attempt(tm
     )
     assert [each[:3] for each in anomalies(job)] == [(6, "transient", "redo")], job.run.output
     assert (guests.degrees(job)[-1], job.entries("plan")[-1]["resume_step"]) == ([1, 1, 1], 6)
-    assert list(stretches(job)) == [(9, 2), (8, 7), (9, 9)]
+    assert sizes(job) == [9, 9, 8, 10, 8, 10, 8, 9, 9]
     check_like_stock(job, *flags)
 
 
+@pytest.mark.chaos
 def test_an_update_gives_a_shrunk_job_a_tolerance(tmp_path):
     flags = guests.FLAGS, "--train-iters 12 --global-batch-size 9 --lr-warmup-iters 0"
     allow = partial(update, tmp_path, f"--keep-code --set {TOLERANCE[0]}")
     job, said = run_with(allow, tmp_path, *flags, gpus=3, faults=[kill(0, "backward", 1)])
     assert said.exit_code == 0, said.output
-    assert [size for size, _ in stretches(job)] == [9, 8]
+    assert ({*sizes(job)}, sum(sizes(job))) == ({8, 9, 10}, 108)
     # The decay follows the samples with --train-iters too.
     rates = [0.01 * (1 - consumed / 108) for consumed in accumulate(sizes(job))]
     assert [line["learning_rate"] for line in job.run.steps] == pytest.approx(rates)
 
 
-def test_a_bridge_recipe_takes_smaller_batches(tmp_path):
-    given = f"""{EXACT} train.train_iters=None train.train_samples=54 scheduler.lr_warmup_iters=0
+@pytest.mark.chaos
+def test_a_bridge_recipe_defers_and_catches_up(tmp_path):
+    given = f"""{EXACT} train.train_iters=None train.train_samples=36 scheduler.lr_warmup_iters=0
     scheduler.lr_warmup_samples=20 train.global_batch_size=9"""
     job = run_recipe(tmp_path, given, gpus=3, settings=TOLERANCE, faults=[kill(2, "backward", 1)])
-    assert sizes(job) == [9, 9, 8, 8, 8, 8], job.run.output
-    more = "checkpoint.save_interval=2", "train.global_batch_size=8 checkpoint.ckpt_step=2"
-    check_steps(job, [run_stock(tmp_path / "stock", given, each, **STOCK) for each in more])
+    assert sizes(job) == [9, 9, 8, 10], job.run.output
+    # Bridge derives its iterations from the samples and the batch size, but the decay is given.
+    more = "scheduler.lr_decay_samples=36 train.train_samples=50 checkpoint.save_interval=1"
+    runs = (f"train.global_batch_size={n} train.exit_interval={last}" for n, last in stretches(job))
+    check_steps(job, [run_stock(tmp_path / "stock", given, more, each, **STOCK) for each in runs])
 
 
+@pytest.mark.chaos
 def test_the_dry_run_warns_of_a_tolerance_that_the_flags_rule_out(tmp_path):
     flags = guests.FLAGS, "--dataloader-type cyclic"
     run = run_job(tmp_path, *flags, settings=TOLERANCE, options="--dry-run", **OPTIONS).run

@@ -65,6 +65,15 @@ def test_other_models_train_as_stock_bridge(stock, tmp_path, more, tensor, stage
     check_like_stock(job, stock(JOB, more, ranks=gpus, **STOCK), stages=stages)
 
 
+@pytest.mark.parametrize("more", [VIRTUAL, "builder=True"], ids=["interleaved", "builder"])
+def test_a_replica_continues_with_fewer_stages(stock, tmp_path, more):
+    given = EXACT, more, "model.pipeline_model_parallel_size=3 model.num_layers=6"
+    given += ("train.global_batch_size=12",)
+    job = run_guests(tmp_path, *given, gpus=6, faults=[kill(1, "backward", 1)])
+    assert job.run.steps[-1]["degrees"] == [[1, 1, 1], [1, 1]], job.run.output
+    check_like_stock(job, stock(*given, ranks=6, **STOCK), stages=3)
+
+
 def test_full_fine_tuning_continues_at_reduced_tp(stock, tmp_path):
     given = JOB, TP2, f"peft=none base={write_base(tmp_path / 'data')}"
     job = run_guests(tmp_path, *given, gpus=4, faults=[kill(1, "backward", 1)])

@@ -4,8 +4,7 @@ from functools import partial
 
 import pytest
 
-from everstep.elastic.planning.megatron.memory import STAGING_BYTES
-from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, shorten_messages
+from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, check_like_stock, shorten_messages
 from tests.gpu.megatron_loop.jobs import kill, run_job
 
 # The large matrices must outweigh what the estimate leaves out. A high learning rate would shift
@@ -15,7 +14,11 @@ JOB = f"""{FLAGS} --hidden-size 128 --seq-length 128 --max-position-embeddings 1
 TP2 = "--tensor-model-parallel-size 2 --sequence-parallel --global-batch-size 4"
 INTERLEAVED = """--num-layers 8 --pipeline-model-parallel-size 2
 --num-layers-per-virtual-pipeline-stage 1 --global-batch-size 6"""
+PP2 = "--num-layers 4 --pipeline-model-parallel-size 2"
+PP4 = f"{INTERLEAVED} --num-layers 12 --pipeline-model-parallel-size 4 --global-batch-size 16"
 EXPERTS = "--num-experts 4 --expert-model-parallel-size 2 --disable-bias-linear"
+SELECTIVE = """--num-experts 2 --disable-bias-linear --moe-grouped-gemm --moe-aux-loss-coeff 0.1
+--recompute-granularity selective --recompute-modules layernorm moe_act"""
 RECOMPUTED = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
 
 
@@ -28,11 +31,14 @@ def lose_a_gpu(folder, *flags, gpus=4, total=80 << 30, settings=SETTINGS):
 
 
 def with_gpus_of(total):
+    from everstep.elastic.planning.megatron import memory
     from tests.emulator.driver import MEMORY
     from tests.emulator.nccl import communicator
 
     # An emulated connection asks for free memory without taking it, so no rank can measure it.
     MEMORY.total, communicator.LINK_BYTES = total, 0
+    # The messages are too short to need the buffer.
+    memory.LINK_BYTES = memory.LINK_BYTES_PER_GUEST = memory.STAGING_BYTES = 0
 
 
 def record_guest_peaks(folder):
@@ -44,9 +50,14 @@ def record_guest_peaks(folder):
 
     def computing(guest, *given):
         compute(guest, *given)
-        (folder / "guest-peak").write_text(str(torch.cuda.max_memory_allocated()))
+        peak = torch.cuda.max_memory_allocated()
+        (folder / f"guest-peak-{guest._assignment.rank}").write_text(str(peak))
 
     GuestRank._compute = computing
+
+
+def guest_peak(job):
+    return max(int(file.read_text()) for file in job.folder.glob("guest-peak-*"))
 
 
 def check_forecast(job, plan):
@@ -63,25 +74,45 @@ def check_forecast(job, plan):
     [
         pytest.param(TP2, id="TP2"),
         pytest.param(f"{TP2} {RECOMPUTED}", id="recomputed", marks=pytest.mark.chaos),
+        pytest.param(PP2, id="PP2 + PP1", marks=pytest.mark.chaos),
+        pytest.param(PP4, id="interleaved PP4 + PP3", marks=pytest.mark.chaos),
         pytest.param(EXPERTS, id="EP2", marks=pytest.mark.chaos),
     ],
 )
 def test_a_plan_predicts_the_peaks_of_a_guest_and_of_the_full_replica(tmp_path, flags):
-    job, plan = lose_a_gpu(tmp_path, flags)
-    # Its messages are too short to need the buffer.
-    expected = plan["expected_guest_peak_bytes"] - STAGING_BYTES
-    reached = int((tmp_path / "guest-peak").read_text())
+    job, plan = lose_a_gpu(tmp_path, flags, gpus=8 if flags == PP4 else 4)
+    expected = plan["expected_guest_peak_bytes"]
+    reached = guest_peak(job)
     print(f"peak of the guest, expected: {expected}, reached: {reached}")
     check_forecast(job, plan)
     assert 0.95 * reached < expected < 1.25 * reached
 
 
+def test_a_guest_recomputes_activations_to_fit_and_trains_as_stock_megatron(stock, tmp_path):
+    flags = TP2, "--num-layers 4 --micro-batch-size 4 --global-batch-size 16"
+    reference = stock(JOB, *flags, ranks=4, transformer_engine=True)
+    # At TP1, the guest has twice the activations.
+    total = int(1.5 * max(rank.peak_bytes for rank in reference.ranks))
+    job, plan = lose_a_gpu(tmp_path, *flags, total=total)
+    assert plan["guests"] and plan["recomputed_layers"], plan
+    print(f"guest, expected: {plan['expected_guest_peak_bytes']}, reached: {guest_peak(job)}")
+    assert guest_peak(job) < 1.05 * plan["expected_guest_peak_bytes"]
+    check_like_stock(job, reference)
+
+
 @pytest.mark.chaos
-def test_small_gpus_rule_out_the_microbatch_group_that_would_overfill_them(tmp_path):
-    run = partial(lose_a_gpu, gpus=6, settings=["cluster.return_timeout_seconds=1"])
-    job, plan = run(tmp_path / "large", INTERLEAVED)
-    assert "in groups of 3" in plan["reason"]
-    total = check_forecast(job, plan) - 1
-    job, plan = run(tmp_path / "small", INTERLEAVED, total=total)
-    assert "in groups of" not in plan["reason"]
-    assert check_forecast(job, plan) < total == plan["allocatable_bytes"]
+@pytest.mark.parametrize("more", ["", SELECTIVE], ids=["dense", "experts"])
+def test_on_small_gpus_recomputation_makes_room_for_a_larger_group(tmp_path, more):
+    """Dropout is on, and recomputation must not change a bit."""
+    settings = ["cluster.return_timeout_seconds=1", "megatron.damaged_replicas=drop"]
+    flags = INTERLEAVED, more, "--hidden-dropout 0.1"
+    large, plan = lose_a_gpu(tmp_path / "large", *flags, gpus=6, settings=settings)
+    assert "in groups of up to 3" in plan["reason"] and "recomputed_layers" not in plan
+    total = check_forecast(large, plan) - 1
+    small, plan = lose_a_gpu(tmp_path / "small", *flags, gpus=6, settings=settings, total=total)
+    assert "in groups of up to 3 (recomputing 1 layer" in plan["reason"]
+    reached = max(rank.peak_bytes for rank in small.ranks.ranks)
+    print(f"with recomputation, expected: {plan['expected_peak_bytes']}, reached: {reached}")
+    assert reached < min(total, 1.05 * plan["expected_peak_bytes"])
+    for name in "loss", "grad_norm":
+        assert [line[name] for line in small.run.steps] == [line[name] for line in large.run.steps]

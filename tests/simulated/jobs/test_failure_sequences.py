@@ -6,16 +6,24 @@ The checks share no logic with the planner. They take from it only the model's s
 
 from collections import Counter
 from dataclasses import replace
-from itertools import product
+from itertools import accumulate, product
+from operator import sub
 from random import Random
 
 import pytest
 from megatron_cluster import Cluster
 
 from benchmarks.lib.megatron_losses import MODELS, PublishedJob
-from everstep.elastic.planning.megatron import choice, domains, full_replicas, locality, step
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
-from everstep.elastic.planning.megatron_model import load_of
+from everstep.elastic.planning.megatron import (
+    choice,
+    domains,
+    full_replicas,
+    guest_sizes,
+    locality,
+    memory,
+    step,
+)
+from everstep.elastic.planning.megatron_model import GuestSize, load_of
 from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.plan import NoPlan
 
@@ -29,37 +37,50 @@ def pieces(items, size):
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
-def activations(shape, load, microbatches, group):
-    """The most that any stage keeps in Megatron's interleaved schedule."""
-    kept = []
-    for later_stages in range(shape.stages):
-        warmup = 2 * later_stages + (shape.chunks - 1) * group
-        in_flight = min(warmup + 1, microbatches * shape.chunks)
-        kept.append(in_flight * load.kept / shape.chunks + load.logits * (later_stages == 0))
-    return (max(kept) + load.recomputed) / shape.megatron.context
+def activations(shape, pipeline, load, microbatches, group, recomputed):
+    """The most that any stage keeps in Megatron's schedule, pass by pass."""
+    stages, chunks, order = pipeline.stages, pipeline.chunks, []
+    for size in groups(stages, microbatches, group) if chunks > 1 else [microbatches]:
+        order += [chunk for chunk in range(chunks) for _ in range(size)]
+    layers = [load.layer_input] * recomputed + [load.kept / load.layers] * (
+        load.layers - recomputed
+    )
+    slivers = [layer / chunks for layer in layers for _ in range(chunks)]
+    of_chunks, peak = list(map(sum, pieces(slivers, load.layers))), 0
+    added = [0, *accumulate(of_chunks[chunk] for chunk in order)]
+    freed = [0, *accumulate(of_chunks[-1 - chunk] for chunk in order)]
+    for later_stages in range(stages):
+        warmup = 2 * later_stages + (chunks - 1) * group if chunks > 1 else later_stages
+        kept = max(map(sub, added[min(warmup + 1, len(order)) :], freed))
+        peak = max(peak, kept + load.logits * (later_stages == 0))
+    return (peak + (load.whole_layer if recomputed else load.recomputed)) / shape.megatron.context
 
 
-def runs(shape, microbatches, group):
-    return microbatches >= group and not 0 < microbatches % group < shape.stages
+def groups(stages, microbatches, largest):
+    """The fewest groups of `stages` to `largest` microbatches, the first ones full, or None."""
+    sizes = [stages] * -(-microbatches // largest)
+    for index in range(len(sizes)):
+        sizes[index] += max(0, min(largest - stages, microbatches - sum(sizes)))
+    return sizes if sum(sizes) == microbatches else None
 
 
-def full_peak(shape, replicas, guests=0, samples=0, group=0):
+def full_peak(shape, replicas, guests=0, samples=0, group=0, recomputed=0):
     """bfloat16 weights, float32 gradients, a shard of Adam's state, and the guests' messages."""
     rules, group = shape.megatron, group or shape.stages
     load = load_of(rules.model, shape.stages, None)
     dense, experts = load.parameters
     shard = dense / replicas + experts / (replicas // rules.replicas_together)
     microbatches = -(-(samples or shape.global_batch_size) * rules.context // replicas)
-    while not runs(shape, microbatches, group):
+    while not groups(shape.stages, microbatches, group):
         microbatches += 1
     state = 6 * (dense + experts) + (12 + 2 * bool(guests) + 4 * guests) * shard
-    return state + activations(shape, load, microbatches, group)
+    return state + activations(shape, shape, load, microbatches, group, recomputed)
 
 
-def guest_peak(shape, size, microbatches):
-    load = load_of(shape.megatron.model, shape.stages, size)
-    group = next(n for n in range(shape.stages, microbatches + 1) if runs(shape, microbatches, n))
-    return 6 * sum(load.parameters) + activations(shape, load, microbatches, group)
+def guest_peak(shape, size, guest):
+    load, count = load_of(shape.megatron.model, shape.stages, size), guest.microbatches
+    group = next((n for n in range(size.stages, count + 1) if groups(size.stages, count, n)), None)
+    return 6 * sum(load.parameters) + activations(shape, size, load, count, group, guest.recomputed)
 
 
 class Run:
@@ -144,13 +165,20 @@ class Run:
         self.check(is_faster if plan.guests else whole == most, "failures are not packed")
 
     def check_memory(self, plan):
-        shape, whole, group = self.shape, plan.full_tp_replicas, plan.snapshots.microbatch_group
-        samples = dict(zip(plan.rows, plan.batch_split, strict=True))
-        peak = full_peak(shape, len(whole), len(plan.guests), sum(map(samples.get, whole)), group)
+        shape, whole, planned = self.shape, plan.full_tp_replicas, plan.snapshots
+        samples = sum(map(dict(zip(plan.rows, plan.batch_split, strict=True)).get, whole))
+        steps = [(samples, planned.microbatch_group, planned.recomputed)]
+        if planned.deferred:
+            larger = samples + planned.deferred + planned.caught_up
+            steps.append((larger, planned.catch_up_group, planned.catch_up_recomputed))
+        peak = max(full_peak(shape, len(whole), len(plan.guests), *each) for each in steps)
         self.check(peak <= self.memory, "full replicas exceed memory")
+        self.seen["recomputing"] += any(it.recomputed for it in (planned, *plan.guests))
+        self.seen["fewer stages"] += bool(plan.shorter_replicas)
         for guest in plan.guests:
-            size = GuestSize(len(guest.replicas), len(plan.rows[guest.replicas[0]]) // shape.stages)
-            peak = guest_peak(shape, size, guest.microbatches)
+            stages, chunks = guest.stages or shape.stages, guest.chunks or shape.chunks
+            degree = len(plan.rows[guest.replicas[0]]) // stages
+            peak = guest_peak(shape, GuestSize(len(guest.replicas), degree, stages, chunks), guest)
             self.check(peak <= self.memory, "a guest exceeds memory")
 
 
@@ -159,8 +187,9 @@ class Run:
 )
 def test_no_plan_breaks_a_domain_or_exceeds_memory(seeds):
     seen = sum((Run(seed).play() for seed in seeds), Counter())
-    print(f"{seen.total()} plans: {dict(seen)}")
-    assert min(seen[kind] for kind in ("full", "fewer", "guests")) > len(seeds) / 4, seen
+    print(f"plans: {dict(seen)}")
+    kinds = "full", "fewer", "guests", "recomputing", "fewer stages"
+    assert min(seen[kind] for kind in kinds) > len(seeds) / 4, seen
 
 
 @pytest.mark.parametrize(
@@ -171,8 +200,8 @@ def test_no_plan_breaks_a_domain_or_exceeds_memory(seeds):
         (locality.Locality, "ordered", lambda *_: 1, "out of order"),
         (full_replicas, "capacity", lambda gpus, size: domains.capacity(gpus, 8), "not packed"),
         (choice, "whole_memory_problem", lambda *_: "", "full replicas exceed memory"),
-        (choice, "guest_memory_problem", lambda *_: "", "a guest exceeds memory"),
-        (step, "largest_group", lambda *_: 15, "full replicas exceed memory"),
+        (guest_sizes, "guest_memory_problem", lambda *_: "", "a guest exceeds memory"),
+        (step, "whole_fits", lambda *_: [memory.Fit(0, 15)], "full replicas exceed memory"),
     ],
 )
 def test_planted_bugs_are_found(monkeypatch, owner, name, bug, problem):

@@ -67,7 +67,9 @@ class PacedWorld(GuestWorld):
 
     def seconds(self, plan, step=STEPS):
         estimate, whole = running_step(self.shape, plan), self.whole if step > LOSS else 1.0
-        return max([whole * estimate.whole_time, *(self.guests * t for t in estimate.guest_times)])
+        return max(
+            [whole * estimate.whole.time, *(self.guests * it.time for it in estimate.guests)]
+        )
 
     def _play(self):
         ended = super()._play()
@@ -91,7 +93,7 @@ def test_a_job_settles_on_a_plan_that_is_no_slower_than_without_guests(monkeypat
         if not world.is_calm:
             continue
         first, *_, last = 2 * [plan for plan in world.oracle.plans.values() if plan.generation > 1]
-        dropped = world.whole * plan_step(world.shape, len(last.full_tp_replicas)).whole_time
+        dropped = world.whole * plan_step(world.shape, len(last.full_tp_replicas)).whole.time
         assert first.guests, seed
         assert world.seconds(last) <= min(world.seconds(first), dropped * 1.05), seed
         assert world.guests > 1 or last.guests == first.guests, seed

@@ -18,7 +18,7 @@ from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
     FEWER_REPLICAS,
-    SMALLER_BATCHES,
+    VARYING_BATCHES,
 )
 from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
@@ -36,7 +36,7 @@ from everstep.trainer.megatron_loop.adapter.steps import order
 REMEDY: Final = "All nodes need the same Megatron"
 _IN_LEVELS: Final = (
     *(SNAPSHOTS, FSDP_SNAPSHOTS, DUMMY_MICROBATCHES, FEWER_REPLICAS, REDUCED_TP),
-    *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS, SMALLER_BATCHES),
+    *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS, VARYING_BATCHES),
     *(MEGATRON_LM_GUESTS, bridge.BRIDGE_GUESTS),
 )
 """The features that need no note, because a job that misses them says so with its level."""
@@ -67,7 +67,7 @@ def in_order() -> tuple[Feature, ...]:
         # The library's own hooks update the counters that those of STEPS report.
         *loop,
         # This corrects Megatron's counters before any of those hooks reads them.
-        SMALLER_BATCHES,
+        VARYING_BATCHES,
         steps.SAVE_ERRORS,
         steps.SAVE_QUEUE,
         SNAPSHOTS,
@@ -119,7 +119,7 @@ def why_not_fewer(*, is_mimo: bool = False) -> str:
 
 def why_exact_batch() -> str:
     """Return what Megatron lacks to take a smaller batch on fewer replicas, or ""."""
-    return _why_off([SMALLER_BATCHES], "0.16")
+    return _why_off([VARYING_BATCHES], "0.16")
 
 
 def why_no_guests() -> str:

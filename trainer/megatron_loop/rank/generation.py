@@ -46,7 +46,7 @@ from everstep.trainer.megatron_loop.base.errors import (
     is_lost_peer,
 )
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
-from everstep.trainer.megatron_loop.rank.global_batch import divide_global_batch
+from everstep.trainer.megatron_loop.rank.global_batch import batch_plan, divide_global_batch
 from everstep.trainer.megatron_loop.rank.steps import Steps
 from everstep.trainer.megatron_loop.rank.worlds import World
 from everstep.trainer.megatron_loop.reduced_tp.guest import GuestRank
@@ -156,7 +156,7 @@ class _InFullReplica(Generation):
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
         if assignment.rank == 0:
-            hooks.attach(BatchRecorder(assignment))
+            hooks.attach(BatchRecorder(assignment, batch_plan(assignment)))
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
@@ -252,8 +252,10 @@ class _InGuest(Generation):
                 raise
             if is_unfit or isinstance(error, torch.OutOfMemoryError):
                 traceback.print_exc()
-                why = f"a guest at TP{self._assignment.degree} raised {describe(error)}"
-                raise GuestUnfit(why) from None
+                guest, sizes = self._assignment.guest, f"TP{self._assignment.degree}"
+                if guest and guest.stages:
+                    sizes += f" x PP{guest.stages}"
+                raise GuestUnfit(f"a guest at {sizes} raised {describe(error)}") from None
             raise
 
     def receive(self, message: Received) -> None:

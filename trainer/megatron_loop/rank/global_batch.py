@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from fractions import Fraction
 
+from everstep.elastic.planning.megatron.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
+from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge import fewer_replicas as bridge_fewer_replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.smaller_batches import SmallerBatches
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches import VaryingBatches
 from everstep.trainer.megatron_loop.adapter.mimo import fewer_replicas as mimo_fewer_replicas
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -23,7 +25,7 @@ def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
 
     The number of data-parallel replicas may have changed since the job started.
     """
-    config, plan = assignment.config, _batch_plan(assignment)
+    config, plan = assignment.config, batch_plan(assignment)
     why_exact = "" if plan.deferral.is_exact else features.why_exact_batch()
     if why := features.why_not_fewer(is_mimo=bool(config.megatron.modules)) or why_exact:
         # The job file was written with another Megatron than this node has.
@@ -34,7 +36,7 @@ def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
     replicas = _attach(assignment, plan)
     # A guest gets its counters from the full replicas.
     if not (plan.deferral.is_exact or assignment.guest):
-        hooks.attach(SmallerBatches(replicas))
+        hooks.attach(VaryingBatches(replicas))
     return replicas
 
 
@@ -46,17 +48,32 @@ def _attach(assignment: Assignment, plan: BatchPlan) -> Callable[[], Replicas]:
         return mimo_fewer_replicas.attach(modules, assignment.plan.rows)
     # Colocated MIMO modules have grids that span all ranks.
     hooks.attach(SmallerGrids({range(config.parallel.devices): range(len(assignment.world))}))
-    degree = Fraction(assignment.degree, config.parallel.tensor)
-    return fewer_replicas.attach(config.parallel.devices, plan, degree)
+    gpus = len(assignment.plan.rows[assignment.place.replica])
+    size = Fraction(gpus, config.parallel.tensor * config.parallel.pipeline)
+    return fewer_replicas.attach(config.parallel.devices, plan, size)
 
 
-def _batch_plan(assignment: Assignment) -> BatchPlan:
+def batch_plan(assignment: Assignment) -> BatchPlan:
+    """Return what the plan and the job's settings say about this rank's microbatches."""
     config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
-    deferral, group = Deferral.of(assignment.snapshots), assignment.snapshots.microbatch_group
+    train, planned = config.train, assignment.snapshots
+    fit, catch_up_fit = Fit(planned.recomputed, planned.microbatch_group), None
     if own:
-        pipeline = config.parallel.pipeline, config.megatron.microbatch_group
-        group = Interleaving(*pipeline, largest=own.microbatches).group_for(own.microbatches)
-    batch = config.train.global_batch_size // config.train.micro_batch_size
+        stages, usual = own.stages or config.parallel.pipeline, config.megatron.microbatch_group
+        interleaving = Interleaving(stages, own.stages or usual, largest=own.microbatches)
+        fit = Fit(own.recomputed, interleaving.group_for(own.microbatches))
+    elif planned.caught_up:
+        catch_up_fit = Fit(planned.catch_up_recomputed, planned.catch_up_group)
+    batch = train.global_batch_size // train.micro_batch_size
     shares = tuple((len(it.replicas) // config.megatron.context, it.microbatches) for it in guests)
-    of_guests = Guests(shares, batch - deferral.usual, guests.index(own) if own else None)
-    return BatchPlan(of_guests, group, deferral, batch, assignment.plan.left_out)
+    return BatchPlan(
+        guests=Guests(shares, batch - planned.deferred, guests.index(own) if own else None),
+        fit=fit,
+        catch_up_fit=catch_up_fit,
+        deferral=Deferral.of(planned),
+        largest_batch=batch,
+        left_out=assignment.plan.left_out,
+        micro_batch_size=train.micro_batch_size,
+        steps=train.steps,
+        last_sample=samples_before(train, train.steps),
+    )

@@ -1,4 +1,4 @@
-"""A rank of a guest: a replica that lost GPUs, and computes gradients at a reduced TP degree.
+"""A rank of a guest: a replica that lost GPUs, and computes gradients on the others.
 
 A guest runs the user's script in its own torch.distributed world. In each step it receives the
 weights, runs its microbatches, and sends the gradients to the full-TP ranks that own them.
@@ -67,8 +67,7 @@ class GuestRank:
         self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
         self._reruns = reruns
         self._number = assignment.plan.guests.index(assignment.guest)
-        width = len(assignment.guest.replicas)
-        self._padded = PaddedModel(assignment.degree, width, rendezvous.vocabulary)
+        self._padded = PaddedModel(assignment.degree, assignment.guest, rendezvous.vocabulary)
         loop = BridgeGuestLoop if assignment.config.megatron.bridge else GuestLoop
         self._loop = loop(self, watch.with_faults)
         hooks.attach(self._padded, self._loop)
@@ -114,12 +113,14 @@ class GuestRank:
             self._compute(order.progress)
 
     def _connect(self) -> None:
-        shards = Shards(self._model, self._padded.key_copies)
-        self._buffers, self._sums = Buffers(self._model), Sums(self._model)
+        model, spans = self._model, self._rendezvous.spans_stages
+        shards = Shards(model, self._padded.key_copies, spans_stages=spans)
+        self._buffers = Buffers(model, spans_stages=spans)
+        self._sums = Sums(model, spans_stages=spans)
         flows = {
             FROZEN: shards.taken(trained=False),
             WEIGHTS: shards.taken(),
-            BUFFERS: [self._buffers.held],
+            BUFFERS: self._buffers.held,
             GRADIENTS: shards.given(of_gradient=True),
             SUMS: self._sums.given(),
         }
@@ -142,7 +143,9 @@ class GuestRank:
         self._padded.check_gradients()
         if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
             raise GuestUnfit(why)
-        sums.keep_losses(reports, len(self._replicas().microbatch_range(full_count)))
+        replicas = self._replicas()
+        sums.keep_losses(reports, len(replicas.microbatch_range(full_count)))
+        self._loop.count_step(replicas.total_count(full_count) * replicas.plan.micro_batch_size)
         self._watch.show(Activity.GRADIENT_SYNC)
         self._gradients.send()
         self._times[progress.step] = clock.now() - began, self._watch.own_seconds()

@@ -150,7 +150,10 @@ class GuestExchange(GuestCheck):
             self._order(self._state.iteration)
         model = self._state.model
         self._constants = script.Constants(model) if self._gives_orders else None
-        self._shards, self._buffers, self._sums = Shards(model), Buffers(model), Sums(model)
+        spans = self._rendezvous.spans_stages
+        self._shards = Shards(model, spans_stages=spans)
+        self._buffers = Buffers(model, spans_stages=spans)
+        self._sums = Sums(model, spans_stages=spans)
         flows = {
             FROZEN: self._shards.given(trained=False),
             WEIGHTS: self._shards.given(),

@@ -16,6 +16,7 @@ from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.guest_link import Held, Link, Route, in_planned_order, routes
 from everstep.ntp.padded.guest_routes import Block, coverage_error
+from everstep.ntp.padded.pipelines import linked_places
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
@@ -67,6 +68,8 @@ class GuestRendezvous:
     def __init__(self, store: SignedStore, assignment: Assignment) -> None:
         self._store, self._assignment = store, assignment
         self._orders = 0
+        self.spans_stages = bool(assignment.plan.shorter_replicas)
+        """Whether one link joins all pipeline stages, because a guest has its layers in others."""
 
     def publish_vocabulary(self, size: int) -> None:
         """Publish the vocabulary size. Rank 0 calls this when it begins to build the model."""
@@ -114,16 +117,17 @@ class GuestRendezvous:
             self._store.get(f"gone {rank}")
 
     def connect(self, flows: Mapping[str, Sequence[Held]]) -> tuple[Link, Routes]:
-        """Connect this pipeline stage's full-TP and reduced-TP ranks, and plan their transfers.
+        """Connect the full replicas' and the guests' ranks of a link, and plan their transfers.
 
         `flows` has this rank's tensor slices for each kind of transfer, such as weights or
         gradients. Raises GuestUnfit unless every element that this rank receives arrives exactly
         once.
         """
         plan, own = self._assignment.plan, self._assignment.place
-        places = [place for place, _ in plan.placement if place.stage == own.stage]
+        workers = dict(plan.placement)
+        places = linked_places(workers, None if self.spans_stages else own.stage)
         rank, is_guest = places.index(own), self._assignment.guest is not None
-        store, stage = self._store, f"stage {own.stage}"
+        store, stage = self._store, f"stage {places[0].stage}"
         table = {flow: [local.block for local in held] for flow, held in flows.items()}
         store.set(f"{stage}/table {rank}", msgspec.msgpack.encode(table))
 
@@ -149,7 +153,7 @@ class GuestRendezvous:
             }
             found[flow] = routes(flow, held, peers, gives)
         linked = {route.peer for flow_routes in found.values() for route in flow_routes}
-        members = [member for place, member in plan.placement if place.stage == own.stage]
+        members = [workers[place] for place in places]
         link = Link(
             keeper.private_group("the link to guests", store.for_torch(stage), rank, members)
         )

@@ -2,11 +2,12 @@
 
 from argparse import Namespace
 from functools import partial
-from itertools import count, islice, product
+from itertools import accumulate, count, islice, product
 
 import pytest
 
-from everstep.elastic.protocol.deferral import Deferral
+from everstep.elastic.planning.megatron.memory import Fit
+from everstep.elastic.protocol.deferral import Deferral, TwoSizes
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Guests, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_exact_batch, why_not
@@ -23,9 +24,11 @@ def test_padding_comes_last_in_each_step_and_repeats_a_microbatch_of_it():
 
 
 def test_a_skipped_step_discards_a_whole_batch_while_the_others_defer():
-    plan = BatchPlan(deferral=Deferral(1), largest_batch=3, left_out=(Range(1, 2),))
+    plan = BatchPlan(
+        deferral=Deferral(TwoSizes(1, 1)), largest_batch=3, left_out=(Range(1, 2),), steps=3
+    )
     replicas = Replicas(3, 2, 0, plan=plan)
-    assert dealt(replicas, [1, 1, 1]) == [0, 2, 4, 5]
+    assert dealt(replicas, [1, 1, 1]) == [0, 2, 4, 5, 7]
     assert (replicas.padded_count(1), replicas.skipping.padded_count(1)) == (1, 2)
 
 
@@ -69,33 +72,61 @@ def test_guests_and_whole_replicas_take_each_microbatch_once(full_count):
 
 
 def test_a_larger_group_replaces_padding_also_in_evaluations():
-    replicas = Replicas(64, 63, 0, stages=8, interleaved=8, plan=BatchPlan(largest_group=13))
+    replicas = Replicas(64, 63, 0, stages=8, interleaved=8, plan=BatchPlan(fit=Fit(group=9)))
     for each in replicas, replicas.evaluating:
-        assert (each.padded_count(24), each.interleaving.group_for(25)) == (25, 13)
+        assert (each.padded_count(24), each.interleaving(24).group_for(25)) == (25, 9)
     # The 17 microbatches of a smaller batch need no more memory than that.
-    assert (replicas.padded_count(16), replicas.interleaving.group_for(17)) == (17, 9)
+    assert (replicas.padded_count(16), replicas.interleaving(16).group_for(17)) == (17, 9)
 
 
-def test_steps_that_defer_take_each_microbatch_once_and_in_order():
-    """Step 5 belongs to a ramp, and steps 6 and 7 repeat a larger and a smaller batch."""
-    deferral, full_counts = Deferral(1, ((6, 0), (7, 4))), [2, 4, 4, 4, 4]
+def test_steps_that_defer_and_catch_up_take_each_microbatch_once_and_in_order():
+    """Step 5 belongs to a ramp, and steps 6 and 7 repeat the batches of other plans."""
+    deferral = Deferral(TwoSizes(1, 3), ((6, TwoSizes()), (7, TwoSizes(4, 2))))
+    full_counts = [2, 4, 4, 4, 4, 4]
     steps = [[] for _ in full_counts]
     for guest, size, own in (None, 2, 0), (None, 2, 1), (0, 1, 0):
-        plan = BatchPlan(Guests(((1, 3),), 11, guest), 0, deferral, largest_batch=12)
+        guests, consumed = Guests(((1, 3),), 11, guest), 0
+        plan = BatchPlan(guests, deferral=deferral, largest_batch=12, steps=11, last_sample=66)
         replicas = partial(Replicas, 3, size, own, plan=plan)
         taken = iter(dealt(replicas(step=5), full_counts))
         for index, full_count in enumerate(full_counts):
-            then = replicas(step=5 + index)
+            then = replicas(step=5 + index, consumed=consumed)
             padded = list(islice(taken, then.padded_count(full_count)))
             steps[index] += padded[: then.own_count(full_count)]
+            consumed += then.total_count(full_count)
         assert then.evaluating.total_count(4) == 12
-    assert list(map(len, steps)) == [6, 12, 8, 11, 11]
-    assert [each for step in steps for each in sorted(step)] == list(range(48))
+    assert list(map(len, steps)) == [6, 12, 8, 15, 11, 14]
+    assert [each for step in steps for each in sorted(step)] == list(range(66))
+
+
+def batches(sizes, steps, first=0, consumed=0):
+    """The microbatches in each step of a run whose global batch has 20, of two samples each."""
+    run = {"largest_batch": 20, "micro_batch_size": 2, "steps": steps, "last_sample": 40 * steps}
+    plan, found = BatchPlan(deferral=Deferral(sizes), **run), []
+    for step in range(first, steps):
+        found.append(plan.microbatches(20, step, consumed + 2 * sum(found)))
+    return found
+
+
+def test_a_run_ends_on_its_last_sample_and_never_lags_by_much():
+    for fewer, more, steps in product(range(1, 11), range(1, 11), (1, 2, 7, 30)):
+        found = batches(TwoSizes(fewer, more), steps)
+        lags = list(accumulate(20 - size for size in found))
+        assert lags[-1] == 0 == min(lags) and max(lags) < fewer + more
+        assert 20 - fewer <= min(found) <= max(found) <= 20 + more
+        # Only the end of a run needs other sizes, which have dummy microbatches.
+        assert set(found[: -fewer - 1]) <= {20 - fewer, 20 + more}
+
+
+def test_a_run_that_an_earlier_release_left_far_behind_catches_up_less_than_one_batch():
+    found = batches(TwoSizes(1, 2), 200, first=107, consumed=107 * 38)
+    assert (sum(found), max(found)) == (93 * 20 + 7, 22)
 
 
 def test_steps_before_a_repeated_one_keep_their_batches_too():
-    earlier = Deferral(2, ((3, 5), (6, 0)))
-    assert list(map(Deferral(1).repeating(earlier, 5, 8).at, range(5, 10))) == [0, 0, 2, 2, 1]
+    earlier = Deferral(TwoSizes(2, 2), ((3, TwoSizes(5, 1)), (6, TwoSizes())))
+    later = Deferral(TwoSizes(1, 3)).repeating(earlier, 5, 8)
+    assert [later.at(step).deferred for step in range(5, 10)] == [0, 0, 2, 2, 1]
     assert Deferral().repeating(earlier, 5, 6).is_exact
     assert Deferral().repeating(earlier, 9, 8).is_exact
 

@@ -6,10 +6,10 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any
 
-from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.run_files.threads import Threads
 from everstep.trainer.data.batch_log import Position, Source, TrainingData, write_position
 from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
 from everstep.trainer.megatron_loop.adapter.steps.data_indexes import cache_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -21,8 +21,8 @@ IN_ORDER = ("MegatronPretrainingSampler", "MegatronPretrainingBatchSampler")
 class BatchRecorder:
     """The hooks that write a position whenever a batch does not follow from the previous one."""
 
-    def __init__(self, assignment: Assignment) -> None:
-        self._assignment, self._library = assignment, library.current()
+    def __init__(self, assignment: Assignment, plan: BatchPlan) -> None:
+        self._assignment, self._plan, self._library = assignment, plan, library.current()
         self._data = TrainingData("the script builds its own data loader")
         self._earlier_samples = 0
         """The samples of earlier phases, which Megatron counts but the data set does not have."""
@@ -67,10 +67,11 @@ class BatchRecorder:
     def _batch_size(self, step: int) -> int:
         from megatron.core.num_microbatches_calculator import get_current_running_global_batch_size
 
-        size, train = int(get_current_running_global_batch_size()), self._assignment.config.train
-        deferred = Deferral.of(self._assignment.snapshots).at(step) * train.micro_batch_size
-        is_whole = size != train.global_batch_size or self._assignment.plan.skips(step)
-        return size if is_whole else size - deferred
+        size, each = int(get_current_running_global_batch_size()), self._plan.micro_batch_size
+        if self._plan.deferral.is_exact:
+            return size
+        consumed = int(self._library.counters().consumed_train_samples)
+        return each * self._plan.microbatches(size // each, step, consumed)
 
     def _write(self, position: Position, previous: list[Future[None]]) -> None:
         wait(previous)

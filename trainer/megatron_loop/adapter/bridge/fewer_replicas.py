@@ -31,15 +31,16 @@ def attach(full_world_size: int, plan: BatchPlan) -> Callable[[], Replicas]:
     Bridge has created its process groups.
     """
     replicas = partial(_replicas, plan)
-    hooks.attach(FullJob(full_world_size, replicas), Padding(replicas))
+    padding = Padding(replicas)
+    hooks.attach(FullJob(full_world_size, replicas, padding), padding)
     return replicas
 
 
 class FullJob:
     """The hooks with which Bridge counts and reads samples as it would on `world_size` ranks."""
 
-    def __init__(self, world_size: int, replicas: Callable[[], Replicas]) -> None:
-        self._world_size, self._replicas = world_size, replicas
+    def __init__(self, world_size: int, replicas: Callable[[], Replicas], padding: Padding) -> None:
+        self._world_size, self._replicas, self._padding = world_size, replicas, padding
 
     def data_parallel_size(self, call: Call) -> Any:
         call.arguments["world_size"] = self._world_size
@@ -75,8 +76,9 @@ class FullJob:
 
         group = call.arguments["dp_group"].real
         call.arguments.update(dp_group=group, data_parallel_size=group.size())
-        stats, replicas, count = call(), self._replicas(), get_num_microbatches()
-        replicas = replace(replicas, step=replicas.step - 1)  # Bridge has already counted it.
+        # Bridge's counters are already those of the next step.
+        replicas = self._padding.last_trained or self._replicas()
+        stats, count = call(), get_num_microbatches()
         real = replicas.total_count(count) / (replicas.padded_count(count) * replicas.remaining)
         return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
 
@@ -121,8 +123,9 @@ def _replicas(plan: BatchPlan) -> Replicas:
     if stages > 1 and config.model.virtual_pipeline_model_parallel_size:
         interleaved = config.model.microbatch_group_size_per_vp_stage or stages
     remaining, own = grid.get_data_parallel_world_size(), grid.get_data_parallel_rank()
-    step = bridge().current_step()
-    return Replicas(config.data_parallel_size, remaining, own, stages, interleaved, plan, step)
+    step, consumed = bridge().current_step(), bridge().counters().consumed_train_samples
+    full = config.data_parallel_size
+    return Replicas(full, remaining, own, stages, interleaved, plan, step, consumed)
 
 
 class DealtSampler:
@@ -139,9 +142,7 @@ class DealtSampler:
         return len(self._sampler)
 
     def __iter__(self) -> Batches:
-        # `deal` asks the loaders in turn, so one iterator can stand for all of them.
-        loaders = [self._microbatches()] * self.replicas.full
-        dealt = self.replicas.deal(loaders, repeat(self._count))
+        dealt = self.replicas.deal([self._microbatches()], repeat(self._count))
         if self._kind != "batch":
             return dealt
         # This kind of loader collates a replica's whole local batch, and splits it afterwards.
@@ -151,6 +152,13 @@ class DealtSampler:
     def _microbatches(self) -> Batches:
         """Yield the first microbatch of each original replica, then the second, etc."""
         full, size = self.replicas.full, self._sampler.micro_batch_size
+        if self._kind == "single":
+            yield from self._batches(
+                data_parallel_rank=0,
+                data_parallel_size=1,
+                micro_batch_times_data_parallel_size=size,
+            )
+            return
         if self._kind == "cyclic" and self._sampler.data_sharding:
             shards = (self._batches(data_parallel_rank=replica) for replica in range(full))
             yield from chain.from_iterable(zip(*shards, strict=True))
@@ -162,9 +170,6 @@ class DealtSampler:
             micro_batch_size=size * full,
             _global_batch_size_on_this_data_parallel_rank=size * full * self._count,
         ):
-            if self._kind == "single":
-                yield from (batch[first : first + size] for first in range(0, len(batch), size))
-                continue
             local_batches = [batch[replica::full] for replica in range(full)]
             for first in range(0, len(local_batches[0]), size):
                 yield from (local[first : first + size] for local in local_batches)

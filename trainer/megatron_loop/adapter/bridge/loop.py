@@ -116,7 +116,7 @@ class BridgeLoop(TrainingLoop):
         if self._uncounted is not None:
             (step, logged, before), self._uncounted = self._uncounted, None
             counters, length = self._bridge.counters(), self._bridge.state.cfg.model.seq_length
-            # The step may have deferred some of its batch.
+            # The step may have deferred some of its batch, or caught up.
             if samples := range(logged.samples.start, counters.consumed_train_samples):
                 logged = logged._replace(samples=samples, tokens=len(samples) * length)
             flops = counters.floating_point_operations_so_far - before

@@ -4,7 +4,7 @@ The *full job* is the job at its original size, which the script's flags describ
 replicas draws one microbatch at a time. The remaining replicas divide those microbatches among
 themselves without splitting any, so that all per-microbatch computations stay the same. Reduced-TP
 guest replicas run the last microbatches of a step. With train.batch_tolerance, a step may end
-early, and the next one begins with the microbatches that it has left.
+early or late, and the next one begins where it has ended.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from typing import NamedTuple, TypeVar
 
+from everstep.elastic.planning.megatron.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.ntp.layout.ranges import Range
@@ -38,7 +39,7 @@ class Guests:
         The replicas that have all their GPUs share the first range. Each reduced-TP replica gets
         its own range after that.
         """
-        # A repeated step may be larger than planned, but a guest has no memory for a larger group.
+        # In a step that catches up, a guest has neither time nor memory for more.
         shared = min(microbatches, self.planned)
         taken = [size * (count * shared // self.planned) for size, count in self.shares]
         first = microbatches - sum(taken[self.own or 0 :])
@@ -50,13 +51,28 @@ class BatchPlan:
     """What the controller's plan says about the microbatches of this rank's steps."""
 
     guests: Guests = Guests()
-    largest_group: int = 0
-    """The limit for an interleaved pipeline's microbatch group, or 0 to keep the script's."""
+    fit: Fit = field(default_factory=Fit)
+    """The layers to recompute, and the limit for a microbatch group (0 keeps the script's)."""
+    catch_up_fit: Fit | None = None
+    """What replaces `fit` in steps that are larger than usual."""
     deferral: Deferral = field(default_factory=Deferral)
     largest_batch: int = 0
     """The microbatches of the job's largest global batch. Smaller ones of a ramp defer nothing."""
     left_out: tuple[Range, ...] = ()
     """The skipped steps. They defer nothing either, as Megatron counts a whole batch for each."""
+    micro_batch_size: int = 1
+    steps: int = 0
+    last_sample: int = 0
+    """The samples that the run has consumed after its `steps` if it defers none."""
+
+    def microbatches(self, nominal: int, step: int, consumed: int) -> int:
+        """Return the size of a `step` that has `nominal` microbatches by the script's flags."""
+        is_skipped = any(part.start <= step < part.stop for part in self.left_out)
+        if is_skipped or nominal != self.largest_batch:
+            return nominal
+        # A run never lags by a whole batch. More is due to an earlier batch size or release.
+        lag = (self.last_sample - consumed) // self.micro_batch_size % nominal
+        return nominal + self.deferral.at(step).change(lag, self.steps - step - 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,28 +95,33 @@ class Replicas:
     plan: BatchPlan = BatchPlan()
     step: int = 0
     """The number of the training step, counted from 0."""
+    consumed: int = 0
+    """The samples of all earlier steps."""
 
     @property
     def evaluating(self) -> Replicas:
         """The division in an evaluation, which guests skip and which defers nothing."""
-        return replace(self, plan=BatchPlan(largest_group=self.plan.largest_group))
+        group = (self.plan.catch_up_fit or self.plan.fit).group
+        return replace(self, plan=BatchPlan(fit=Fit(group=group)))
 
     @property
     def skipping(self) -> Replicas:
         """The division in a skipped step, whose number Megatron's counters may not have."""
         return replace(self, plan=replace(self.plan, deferral=Deferral()))
 
-    @property
-    def interleaving(self) -> Interleaving:
-        """The microbatch groups that this replica's pipeline may use."""
-        return Interleaving(self.stages, self.interleaved, self.plan.largest_group)
+    def fit(self, full_count: int) -> Fit:
+        """Return what makes this step fit into memory."""
+        plan = self.plan
+        is_larger = self.total_count(full_count) > plan.largest_batch - plan.deferral.usual.deferred
+        return plan.catch_up_fit if plan.catch_up_fit and is_larger else plan.fit
+
+    def interleaving(self, full_count: int) -> Interleaving:
+        """Return the microbatch groups that this replica's pipeline may use in this step."""
+        return Interleaving(self.stages, self.interleaved, self.fit(full_count).group)
 
     def total_count(self, full_count: int) -> int:
         """Return the number of real microbatches that all replicas, guests included, run."""
-        total, plan = full_count * self.full, self.plan
-        is_skipped = any(part.start <= self.step < part.stop for part in plan.left_out)
-        is_whole = is_skipped or total != plan.largest_batch
-        return total if is_whole else total - plan.deferral.at(self.step)
+        return self.plan.microbatches(full_count * self.full, self.step, self.consumed)
 
     def microbatch_range(self, full_count: int) -> range:
         """Return the range of a step's microbatches that this rank and its DP peers run."""
@@ -117,26 +138,28 @@ class Replicas:
         runs dummy microbatches after them.
         """
         needed = -(-len(self.microbatch_range(full_count)) // self.remaining)
-        return self.interleaving.padded(max(1, needed))
+        return self.interleaving(full_count).padded(max(1, needed))
 
     def deal(
         self, loaders: Sequence[Iterator[Microbatch]], full_counts: Iterable[int]
     ) -> Iterator[Microbatch]:
         """Yield this replica's microbatches from `step` on, padded with dummy microbatches.
 
-        `loaders` has one data loader for each replica of the job at its original size. A dummy
+        The `loaders` are asked in turn, like those of the job's original replicas. A dummy
         microbatch is a copy of a real one from the same step, so it causes no numerical overflow
         that the step would not have anyway.
         """
         in_order = chain.from_iterable(zip(*loaders, strict=False))
-        for step, full_count in enumerate(full_counts, self.step):
-            then = replace(self, step=step)
+        then = self
+        for full_count in full_counts:
             batch = list(islice(in_order, then.total_count(full_count)))
             if len(batch) < then.total_count(full_count):
                 return
             own = [batch[n] for n in then.microbatch_range(full_count)[self.own :: self.remaining]]
             yield from own
             yield from (own or batch)[-1:] * (then.padded_count(full_count) - len(own))
+            consumed = then.consumed + len(batch) * self.plan.micro_batch_size
+            then = replace(then, step=then.step + 1, consumed=consumed)
 
 
 class Shuffled(NamedTuple):
@@ -165,10 +188,11 @@ class SampleOrder:
     micro_batch_size: int
     replicas: int
 
-    def single(self, replica: int) -> Iterator[range]:
-        size, stride = self.micro_batch_size, self.micro_batch_size * self.replicas
-        for first in range(self.consumed, self.total - stride + 1, stride):
-            yield range(first + replica * size, first + (replica + 1) * size)
+    def single(self) -> Iterator[range]:
+        """Yield the microbatches of all replicas in turn."""
+        size = self.micro_batch_size
+        for first in range(self.consumed, self.total - size + 1, size):
+            yield range(first, first + size)
 
     def cyclic(self, replica: int, *, data_sharding: bool) -> Iterator[Shuffled]:
         size, stride = self.micro_batch_size, self.micro_batch_size * self.replicas

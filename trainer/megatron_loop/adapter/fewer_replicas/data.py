@@ -84,7 +84,7 @@ class DealtSampler:
         return self._samples()
 
     def _single(self) -> Iterator[list[int]]:
-        loaders = [self._order.single(replica) for replica in range(self._replicas.full)]
+        loaders = [self._order.single()]
         return map(list, self._replicas.deal(loaders, self._step_counts(self._order)))
 
     def _cyclic(self, data_sharding: bool) -> Iterator[list[int]]:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import fitting, padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.smaller_batches import SmallerBatches
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches import VaryingBatches
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import BATCH_PARALLEL_SIZE, World
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
@@ -24,10 +24,12 @@ REDUCTIONS_END: Final = (
 Scripts wrap, copy and extend that function, so its own start and end are no place for a hook."""
 
 _KINDS = "no_pipelining", "pipelining_with_interleaving", "pipelining_without_interleaving"
+_OF_TABLE = "num_microbatches, num_model_chunks, microbatch_group_size_per_vp_stage"
 _IN_STEPS = {
     f"{REDUCTIONS_END}?": padding.end_reductions,
     "megatron.core.rerun_state_machine:RerunDataIterator.__next__": padding.read_batch,
     f"{_SCHEDULES}:forward_step_calc_loss(num_microbatches)": padding.end_forward,
+    f"{_SCHEDULES}:get_schedule_table({_OF_TABLE})": fitting.schedule_table,
     f"{_SCHEDULES}:backward_step(output_tensor)": padding.backward,
     f"{_SCHEDULES}:backward_step_multimodule(output_tensor)?": padding.backward,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
@@ -98,19 +100,19 @@ FEWER_REPLICAS: Final = Feature(
     ),
 )
 
-SMALLER_BATCHES: Final = Feature(
-    "smaller batches",
+VARYING_BATCHES: Final = Feature(
+    "varying batches",
     without="train.batch_tolerance has no effect.",
     hooks={
-        SmallerBatches: {
-            "train_step": SmallerBatches.train_step,
+        VaryingBatches: {
+            "train_step": VaryingBatches.train_step,
             "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler.step(increment)": (
-                SmallerBatches.advance_schedule
+                VaryingBatches.advance_schedule
             ),
-            "num_floating_point_operations(batch_size)?": SmallerBatches.count_flops,
-            "training_log": SmallerBatches.log,
-            "save_checkpoint_and_time": SmallerBatches.after_step,
-            "checkpoint_and_decide_exit": SmallerBatches.after_step,
+            "num_floating_point_operations(batch_size)?": VaryingBatches.count_flops,
+            "training_log": VaryingBatches.log,
+            "save_checkpoint_and_time": VaryingBatches.after_step,
+            "checkpoint_and_decide_exit": VaryingBatches.after_step,
         }
     },
     uses=("megatron.core.num_microbatches_calculator:get_micro_batch_size",),

@@ -1,4 +1,4 @@
-"""Finds the flags with which a job cannot run on fewer replicas, or take a smaller batch."""
+"""Finds the flags with which a job cannot shrink, vary its batch or recompute."""
 
 from __future__ import annotations
 
@@ -43,6 +43,16 @@ _EXACT_BATCH = {
     "freeze_all_layers": "runs its steps like evaluations, which have whole batches",
 }
 
+# The arguments that forbid recomputing whole layers.
+_OFFLOADS = "plans its buffers for the activations that it has"
+_NO_RECOMPUTATION = {
+    "cpu_offloading": _OFFLOADS,
+    "cpu_offloading_num_layers": _OFFLOADS,
+    "fine_grained_activation_offloading": _OFFLOADS,
+    "enable_mhc_connections": "recomputes across layers",
+    "moe_shortcut_connection": "connects neighboring layers",
+}
+
 # The types in which the precision-aware optimizer scales its state, before and after validation.
 _SCALED = {"fp16": "fp16", "torch.float16": "fp16", "fp8": "fp8", "torch.uint8": "fp8"}
 
@@ -60,6 +70,16 @@ def why_exact_batch(args: Namespace) -> str:
     if (kind := getattr(args, "dataloader_type", None) or "single") != "single":
         return f"--dataloader-type {kind} cannot resume at every sample, as `single` can"
     return next(given_flags(vars(args), _EXACT_BATCH), "")
+
+
+def why_no_recomputation(settings: Any) -> str:
+    """Return why Megatron's arguments, or a model's config, allow no more recomputation, or ""."""
+    flags = vars(settings)
+    if flags.get("recompute_granularity") == "full":
+        return "the script chooses its own layers, with --recompute-granularity full"
+    if flags.get("peft"):
+        return "a recomputed layer gets no gradients behind a frozen embedding"
+    return next(given_flags(flags, _NO_RECOMPUTATION), "")
 
 
 def _obstacles(args: dict[str, Any]) -> Iterator[str]:

@@ -3,14 +3,14 @@
 A real microbatch is weighted exactly as at the job's original size, so its backward pass has the
 same values, rounding and overflows. Megatron then averages over the remaining replicas instead of
 the original number of replicas. The gradient and the logged losses are corrected by the ratio of
-these two numbers, and for the microbatches that the step defers.
+these two numbers, and for the microbatches that the step defers or catches up.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from typing import Any
@@ -19,7 +19,7 @@ from unittest.mock import patch
 import torch
 
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, fitting
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
@@ -79,6 +79,8 @@ class Padding:
         self._replicas, self._audit = replicas, audit.Audit(counts_batches)
         hooks.replace(audit, "current", self._audit)
         self._step: _Step | None = None
+        self.last_trained: Replicas | None = None
+        """The division of the latest training step."""
 
     @staticmethod
     def in_steps(hook: Callable[[_Step, Call], Any]) -> Callable[[Padding, Call], Any]:
@@ -118,8 +120,13 @@ class Padding:
         )
         named["forward_step_func"] = partial(_forward, step, named["forward_step_func"])
         named["num_microbatches"] = count = replicas.padded_count(full_count)
+        group = replicas.interleaving(full_count).group_for(count)
+        self.last_trained = replicas if trains else self.last_trained
         try:
-            with _grouped(chunks[0], replicas.interleaving.group_for(count)):
+            with (
+                fitting.grouped(chunks[0], group, replicas.stages),
+                fitting.recomputing(chunks, replicas.fit(full_count).recomputed),
+            ):
                 results = schedule(**named)
         finally:
             self._step = None
@@ -142,15 +149,6 @@ class Padding:
         found.real = step.replicas.own_count(full_count)
         found.padded = step.replicas.padded_count(full_count)
         found.ran = [*step.started.values(), *[0] * (chunks - len(step.started))]
-
-
-def _grouped(chunk: Any, group: int) -> AbstractContextManager[object]:
-    """Set the microbatch group for one call of the schedule, so that no checkpoint stores it."""
-    from megatron.core.utils import get_model_config
-
-    if not group:
-        return nullcontext()
-    return patch.object(get_model_config(chunk), "microbatch_group_size_per_vp_stage", group)
 
 
 def _forward(

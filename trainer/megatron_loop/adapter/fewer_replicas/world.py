@@ -6,7 +6,7 @@ Process groups, optimizer shards and checkpoints follow the actual world size. A
 samples sees the data-parallel size of the *full job*, which the script's flags describe. Batch
 sizes, the learning rate schedule and all counters are therefore those of the full job. The data
 loaders (data.py) and the schedule (padding.py) make up the difference. If a step defers samples,
-smaller_batches.py corrects the counters.
+varying_batches.py corrects the counters.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ versions have only the first."""
 
 
 def attach(
-    full_world_size: int, plan: BatchPlan | None = None, degree: Fraction = Fraction(1)
+    full_world_size: int, plan: BatchPlan | None = None, size: Fraction = Fraction(1)
 ) -> Callable[[], Replicas]:
     """Make the script train on its actual WORLD_SIZE as it would on `full_world_size` ranks.
 
     Call this before the script is imported, and only if `why_not` finds no obstacle. In a
-    reduced-TP guest replica, `degree` is its TP degree as a fraction of the original TP degree.
+    guest, `size` is its number of GPUs as a fraction of a full replica's.
 
     Returns a function that tells which microbatches this rank runs. Call that function only after
     Megatron has created its process groups.
@@ -48,7 +48,7 @@ def attach(
     from megatron.core import parallel_state
     from megatron.training import training
 
-    world = World(full_world_size, int(os.environ["WORLD_SIZE"]), plan or BatchPlan(), degree)
+    world = World(full_world_size, int(os.environ["WORLD_SIZE"]), plan or BatchPlan(), size)
     padding = Padding(world.replicas, counts_batches=True)
     hooks.attach(world, Loaders(world.replicas, world.evaluation_count), padding)
     hooks.replace(training, "mpu", _FullParallelState(parallel_state, world))
@@ -59,16 +59,16 @@ def attach(
 class World:
     """The job's original world size (`full`) and this process's actual one (`real`).
 
-    `degree` is this replica's TP degree as a fraction of the original TP degree.
+    `size` is this replica's number of GPUs as a fraction of a full replica's.
     """
 
     full: int
     real: int
     plan: BatchPlan
-    degree: Fraction
+    size: Fraction
 
     def widen(self, replicas: int) -> int:
-        return replicas * self.full * self.degree // self.real
+        return replicas * self.full * self.size // self.real
 
     def batch_parallel_size(self, call: Call) -> int:
         return self.widen(call())
@@ -114,7 +114,8 @@ class World:
         if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
             interleaved = model.microbatch_group_size_per_vp_stage or stages
         own, step = parallel_state.get_data_parallel_rank(), library.current().current_step()
-        return Replicas(self.widen(remaining), remaining, own, stages, interleaved, self.plan, step)
+        full, consumed = self.widen(remaining), library.current().counters().consumed_train_samples
+        return Replicas(full, remaining, own, stages, interleaved, self.plan, step, consumed)
 
     def evaluation_count(self) -> int:
         from megatron.training import get_args, global_vars

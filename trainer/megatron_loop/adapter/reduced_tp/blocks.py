@@ -40,7 +40,7 @@ class _Shard:
 
     `copies` is the number of data-parallel ranks that hold the same `elements`, and `copy` is this
     rank's index among them. `is_main` is true if no lower tensor-parallel rank has the same
-    elements.
+    elements, and no earlier stage on the same link.
     """
 
     parameter: nn.Parameter
@@ -73,11 +73,12 @@ class _Shard:
 class Shards:
     """This rank's shards of the `model`, for transfers between full-TP and reduced-TP replicas.
 
-    A reduced-TP guest replica has `key_copies` copies of each KV group.
+    A guest has `key_copies` copies of each KV group. If the link `spans_stages`,
+    the first copy of a tied embedding is sent to all copies. Otherwise each goes to its like.
     """
 
-    def __init__(self, model: Sequence[Any], key_copies: int = 1) -> None:
-        self._shards = [s for n, chunk in enumerate(model) for s in _shards(n, chunk, key_copies)]
+    def __init__(self, model: Sequence[Any], key_copies: int = 1, *, spans_stages: bool) -> None:
+        self._shards = [it for chunk in model for it in _shards(chunk, key_copies, spans_stages)]
         sent = (shard.parameter for shard in self._shards if shard.is_main and shard.elements)
         self._staged = [
             (it, fp8.staging_area(it)) for it in sent if it.requires_grad and fp8.is_quantized(it)
@@ -115,7 +116,7 @@ class Shards:
         return found
 
 
-def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
+def _shards(chunk: Any, key_copies: int, spans_stages: bool) -> Iterator[_Shard]:
     from megatron.core import parallel_state
     from megatron.core.utils import unwrap_model
 
@@ -132,13 +133,15 @@ def _shards(number: int, chunk: Any, key_copies: int) -> Iterator[_Shard]:
         entry = saved.get(_address(parameter))
         if entry is None or entry.data.shape != parameter.shape or not parameter.ndim:
             raise GuestUnfit(f"the model's sharded_state_dict does not say how {name} is sharded")
-        rows = list(_saved_rows(number, entry))
+        is_tied_copy, is_tensor_copy = map(bool, entry.replica_id[:2])
+        rows = list(_saved_rows("tied " if is_tied_copy and not spans_stages else "", entry))
         if key_copies > 1 and name.endswith(("linear_qkv.weight", "linear_qkv.bias")):
             rows = list(_copied_groups(rows[0].block, model.config, key_copies))
         group = parallel_state.get_expert_data_parallel_group() if _is_expert(parameter) else dense
         elements, parts = reduced.get(parameter, (range(parameter.numel()), 1))
         copy, copies = group.rank() // parts, group.size() // parts
-        yield _Shard(parameter, rows, elements, copy, copies, entry.replica_id[1] == 0)
+        is_main = not (is_tensor_copy or (is_tied_copy and spans_stages))
+        yield _Shard(parameter, rows, elements, copy, copies, is_main)
 
 
 def _address(weight: Tensor) -> int:
@@ -163,11 +166,11 @@ def _optimizer_shards(chunk: Any) -> Iterator[tuple[Tensor, tuple[range, int]]]:
             yield parameter, (own, group.size())
 
 
-def _saved_rows(chunk: int, entry: Any) -> Iterator[_Rows]:
+def _saved_rows(prefix: str, entry: Any) -> Iterator[_Rows]:
     first = 0
     for part in entry.build() if hasattr(entry, "build") else [entry]:
         outer = part.prepend_axis_num
-        name = f"chunk {chunk} {part.key} {list(part.global_offset[:outer]) or ''}".rstrip()
+        name = f"{prefix}{part.key} {list(part.global_offset[:outer]) or ''}".rstrip()
         box = Box(tuple(part.global_offset[outer:]), tuple(part.local_shape))
         yield _Rows(first, Block(name, box, tuple(part.global_shape[outer:])))
         first += box.shape[0]

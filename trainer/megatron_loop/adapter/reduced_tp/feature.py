@@ -42,6 +42,7 @@ REDUCED_TP: Final = Feature(
         f"{_ROUTER}._maintain_float32_expert_bias",
         f"{_ROUTER}.local_tokens_per_expert",
         f"{_GPT}.compute_language_model_loss(labels, logits)",
+        "megatron.core.transformer.pipeline_parallel_layer_layout:PipelineParallelLayerLayout",
         "megatron.core.fp8_utils:is_float8tensor",
         "megatron.core.tensor_parallel:model_parallel_cuda_manual_seed",
         *in_module(

@@ -53,6 +53,12 @@ _FLAGS_OF_PADDING = {
     "mla_down_proj_fusion": _UNPADDED,
     "distribute_saved_activations": "divides activations evenly among the ranks",
 }
+# The arguments that forbid fewer pipeline stages.
+_FLAGS_OF_PIPELINE = {
+    "moe_shortcut_connection": "needs pairs of layers in one stage",
+    "moe_num_hash_layers": "needs those layers in the stage that has the tokens",
+    "fine_grained_activation_offloading": "plans its buffers for the script's pipeline",
+}
 
 
 def sizes_of(args: Namespace) -> Sizes:
@@ -85,6 +91,18 @@ def why_no_guests(args: Namespace) -> str:
     if not found and _is_layer_wise(flags):
         return "the layer-wise distributed optimizer has no shards for a guest's gradients"
     return found
+
+
+def why_same_stages(args: Namespace) -> str:
+    """Return the reason why a guest cannot have fewer pipeline stages, or "" if it can."""
+    flags = vars(args)
+    if flags.get("recompute_granularity") == "full":
+        layers = flags.get("recompute_num_layers")
+        if flags.get("recompute_method") == "block" or layers != 1:
+            return f"--recompute-num-layers {layers} is chosen for the script's stages"
+    if (flags.get("dsa_indexer_topk_freq") or 1) > 1:
+        return "--dsa-indexer-topk-freq shares indexes among the layers of a stage"
+    return next(given_flags(flags, _FLAGS_OF_PIPELINE), "")
 
 
 def _is_layer_wise(flags: dict[str, Any]) -> bool:

@@ -135,9 +135,11 @@ class GuestLoop:
             if chunk.ddp_config.use_distributed_optimizer:
                 chunk.start_param_sync(force_sync=True)
             chunk.zero_grad_buffer()
-        reports = self._run_schedule(batches.get_num_microbatches(), added_tokens)
-        counters().consumed_train_samples += batches.get_current_global_batch_size()
-        return reports
+        return self._run_schedule(batches.get_num_microbatches(), added_tokens)
+
+    def count_step(self, samples: int) -> None:
+        """Add a step's samples, so that `advance_to` can tell whether others were skipped."""
+        counters().consumed_train_samples += samples
 
     def end_reductions(self, call: Call) -> NoReturn:
         call()

@@ -3,11 +3,14 @@
 A guest needs the model's buffers and the loss scale. The full-TP replicas need everything besides
 gradients that Megatron sums over all replicas: token counts, tokens per expert, the lengths of
 packed sequences, and the losses.
+
+What belongs to a layer is named after it, because a guest may have it in another pipeline stage.
+The rest comes from the last stage if the link `spans_stages`, and otherwise from each stage.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -29,42 +32,41 @@ Only the last pipeline stage has reports."""
 class Buffers:
     """The loss scale and the persistent buffers of the `model`, such as the expert bias."""
 
-    def __init__(self, model: Sequence[nn.Module]) -> None:
-        self._routers = _counting_routers(model)
-        self._is_giver = _ranks()[:2] == (0, 0)
-        self._places: list[tuple[dict[str, Any], str]] = [
-            (module._buffers, key)
-            for chunk in model
-            for module in chunk.modules()
+    def __init__(self, model: Sequence[nn.Module], *, spans_stages: bool) -> None:
+        self._routers = _counting_routers(model).values()
+        self._is_giver, self._gives_scale = _ranks()[:2] == (0, 0), _speaks(spans_stages)
+        places: dict[str, tuple[dict[str, Any], str]] = {
+            f"{name}.{key}": (module._buffers, key)
+            for name, module in _modules(model)
             for key, buffer in module._buffers.items()
             if buffer is not None and key not in module._non_persistent_buffers_set
-        ]
-        self._sizes = [1, *(holder[key].numel() for holder, key in self._places)]
-        self.held = _vector("loss scale and buffers", sum(self._sizes))
+        }
+        sizes = {name: holder[key].numel() for name, (holder, key) in places.items()}
+        self._places = list(places.values())
+        _, self.held = _vectors({"loss scale": 1, **sizes})
 
     def given(self) -> list[Held]:
-        """Return the buffers that this rank sends to reduced-TP replicas.
-
-        Only one rank per pipeline stage sends any.
-        """
-        return [self.held] if self._is_giver else []
+        """Return the buffers that this rank sends to guests. One rank per stage sends any."""
+        if not self._is_giver:
+            return []
+        return self.held if self._gives_scale else self.held[1:]
 
     def collect(self, loss_scale: Tensor) -> None:
-        """Pack the loss scale and the model's buffers for sending to reduced-TP replicas."""
+        """Pack the loss scale and the model's buffers for sending to guests."""
         if not self._is_giver:
             return
         tensors = [loss_scale, *(holder[key] for holder, key in self._places)]
-        for part, tensor in zip(self.held.values.split(self._sizes), tensors, strict=True):
-            part.copy_(tensor.reshape(-1))
+        for part, tensor in zip(self.held, tensors, strict=True):
+            part.values.copy_(tensor.reshape(-1))
 
     def distribute(self) -> Tensor:
-        """Copy received buffers into a reduced-TP replica's model, and return the loss scale."""
+        """Copy received buffers into a guest's model, and return the loss scale."""
         for router in self._routers:
             router._maintain_float32_expert_bias()
-        _, *parts = self.held.values.split(self._sizes)
+        scale, *parts = self.held
         for part, (holder, key) in zip(parts, self._places, strict=True):
-            holder[key].view(-1).copy_(part)
-        return self.held.values[:1].float()
+            holder[key].view(-1).copy_(part.values)
+        return scale.values.float()
 
 
 class Sums:
@@ -74,11 +76,12 @@ class Sums:
     all-reduces then pass them to the other ranks.
     """
 
-    def __init__(self, model: Sequence[nn.Module]) -> None:
-        self._routers = _counting_routers(model)
-        self._sizes = [router.local_tokens_per_expert.numel() for router in self._routers]
-        self._experts = _vector("tokens of each expert", sum(self._sizes))
-        self._losses = _vector("tokens and losses", 3 + 2 * MOST_REPORTED)
+    def __init__(self, model: Sequence[nn.Module], *, spans_stages: bool) -> None:
+        routers = _counting_routers(model)
+        self._routers, self._gives_losses = routers.values(), _speaks(spans_stages)
+        sizes = {name: router.local_tokens_per_expert.numel() for name, router in routers.items()}
+        self._all, parts = _vectors({"tokens and losses": 3 + 2 * MOST_REPORTED, **sizes})
+        self._losses, self._experts = parts[0], parts[1:]
         tokens, self._lengths, reported = self._losses.values.tensor_split([1, 3])
         self._tokens, self._reported = tokens[0], reported.view(-1, 2)
 
@@ -89,7 +92,9 @@ class Sums:
         only TP rank 0 sends the other values, which are the same on all TP ranks.
         """
         tensor, data, _ = _ranks()
-        blocks = [(self._experts, tensor or data), *[(self._losses, data)] * (tensor == 0)]
+        blocks = [(counts, tensor or data) for counts in self._experts]
+        if tensor == 0 and self._gives_losses:
+            blocks.append((self._losses, data))
         return [Held(it.block._replace(is_duplicate=bool(rank)), it.values) for it, rank in blocks]
 
     def taken(self) -> list[Held]:
@@ -98,12 +103,11 @@ class Sums:
         The metrics are token counts and losses.
         """
         tensor, data, replicas = _ranks()
-        return [self._losses, *[self._experts] * (tensor == 0)] if data == replicas - 1 else []
+        return [self._losses, *self._experts * (tensor == 0)] if data == replicas - 1 else []
 
     def clear(self) -> None:
         """Reset the summed token counts and losses for a new step."""
-        self._experts.values.zero_()
-        self._losses.values.zero_()
+        self._all.zero_()
 
     def keep_counts(self, tokens: Tensor | None) -> None:
         """Store a reduced-TP replica's token counts, before gradient finalization resets them."""
@@ -112,10 +116,8 @@ class Sums:
         if (lengths := _lengths_of_documents()) is not None:
             self._lengths.copy_(lengths)
             lengths.zero_()
-        for router, part in zip(
-            self._routers, self._experts.values.split(self._sizes), strict=True
-        ):
-            part.copy_(router.local_tokens_per_expert)
+        for router, part in zip(self._routers, self._experts, strict=True):
+            part.values.copy_(router.local_tokens_per_expert)
 
     def add_counts(self, tokens: Tensor | None) -> None:
         """Add reduced-TP replicas' token counts to this rank's, before Megatron's all-reduce."""
@@ -123,10 +125,8 @@ class Sums:
             tokens += self._tokens.to(tokens.dtype)
         if (lengths := _lengths_of_documents()) is not None:
             lengths += self._lengths
-        for router, part in zip(
-            self._routers, self._experts.values.split(self._sizes), strict=True
-        ):
-            router.local_tokens_per_expert += part.to(router.local_tokens_per_expert.dtype)
+        for router, part in zip(self._routers, self._experts, strict=True):
+            router.local_tokens_per_expert += part.values.to(router.local_tokens_per_expert.dtype)
 
     def keep_losses(self, reports: Reports, microbatches: int) -> None:
         """Store a reduced-TP replica's losses. Scalar losses are means over its `microbatches`."""
@@ -159,9 +159,19 @@ class Sums:
         return list(zip(names, self._reported, strict=False))
 
 
-def _vector(name: str, size: int) -> Held:
-    values = torch.zeros(size, dtype=torch.float64, device="cuda")
-    return Held(Block(f"{size} {name}", Box((0,), (size,)), (size,)), values)
+def _vectors(sizes: Mapping[str, int]) -> tuple[Tensor, list[Held]]:
+    """Return a vector of zeros, and its named parts of these `sizes`."""
+    values = torch.zeros(sum(sizes.values()), dtype=torch.float64, device="cuda")
+    blocks = (Block(f"{size} {name}", Box((0,), (size,)), (size,)) for name, size in sizes.items())
+    return values, list(map(Held, blocks, values.split(list(sizes.values()))))
+
+
+def _speaks(spans_stages: bool) -> bool:
+    """Return whether this rank's stage sends the values that belong to no layer."""
+    from megatron.core import parallel_state
+
+    stages = parallel_state.get_pipeline_model_parallel_group()
+    return not spans_stages or stages.rank() == stages.size() - 1
 
 
 def _lengths_of_documents() -> Tensor | None:
@@ -172,9 +182,24 @@ def _lengths_of_documents() -> Tensor | None:
     return lengths
 
 
-def _counting_routers(model: Sequence[nn.Module]) -> list[Any]:
-    modules = (module for chunk in model for module in chunk.modules())
-    return [m for m in modules if getattr(m, "local_tokens_per_expert", None) is not None]
+def _modules(model: Sequence[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield this rank's modules. The names of layers do not depend on the pipeline's layout."""
+    from megatron.core.utils import unwrap_model
+
+    for chunk in unwrap_model(list(model)):
+        layers = chunk.decoder.layers
+        for layer in layers:
+            yield from layer.named_modules(prefix=f"layer {layer.layer_number}")
+        in_layers = set(layers.modules())
+        for name, module in chunk.named_modules():
+            if module not in in_layers:
+                # Every virtual stage has its own modules outside the layers.
+                yield name if name.startswith("mtp.") else f"chunk {chunk.vp_stage} {name}", module
+
+
+def _counting_routers(model: Sequence[nn.Module]) -> dict[str, Any]:
+    counter = "local_tokens_per_expert"
+    return {name: it for name, it in _modules(model) if getattr(it, counter, None) is not None}
 
 
 def _ranks() -> tuple[int, int, int]:

@@ -21,14 +21,17 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.padding import Sizes, key_copies, padded, padded_vocabulary
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
     degrees_of,
     sizes_of,
     why_no_guests,
+    why_same_stages,
 )
 from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
+from everstep.trainer.megatron_loop.adapter.reduced_tp.pipeline import pipeline_flags
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
@@ -62,13 +65,13 @@ def flags_of(sizes: Sizes) -> dict[str, int | None]:
 class PaddedModel:
     """The hooks that pad a model's sizes so that it can be sharded at a reduced TP size.
 
-    `degree` is that TP size, and `replicas` is the data-parallel size of the ranks that run at it.
+    `degree` is that TP size, and the `guest` may also have fewer replicas or pipeline stages.
     `vocabulary` returns the vocabulary size at the original TP size, including Megatron's own
     padding. Attach this object before the script runs.
     """
 
-    def __init__(self, degree: int, replicas: int, vocabulary: Callable[[], int]) -> None:
-        self._degree, self._replicas, self._get_vocabulary = degree, replicas, vocabulary
+    def __init__(self, degree: int, guest: Guest, vocabulary: Callable[[], int]) -> None:
+        self._degree, self._guest, self._get_vocabulary = degree, guest, vocabulary
         self._full: Sizes
         self._own: Sizes
         self._args: Namespace
@@ -97,8 +100,12 @@ class PaddedModel:
         degrees, why_not_others = degrees_of(args)
         if why := why_no_guests(args) or ("" if self._degree in degrees else why_not_others):
             raise GuestUnfit(why)
+        if stages := self._guest.stages:
+            if why := why_same_stages(args):
+                raise GuestUnfit(why)
+            vars(args).update(pipeline_flags(args, stages, self._guest.chunks))
         self._args, self._full = args, sizes_of(args)
-        self._own = own = padded(self._full, self._degree, self._replicas)
+        self._own = own = padded(self._full, self._degree, len(self._guest.replicas))
         vars(args).update(flags_of(own))
         args.group_query_attention = own.query_groups != own.heads
         args.sequence_parallel &= own.tensor > 1
@@ -114,6 +121,8 @@ class PaddedModel:
 
         if kept := ", ".join(fp8.guest_flags(vars(call.arguments["config"]))):
             raise GuestUnfit(f"a guest must change {kept}, which the script sets without the flags")
+        if self._guest.stages not in (0, call.arguments["config"].pipeline_model_parallel_size):
+            raise GuestUnfit("the script sets its pipeline-parallel size without the flags")
         real = self._get_vocabulary()
         rows = call.arguments["vocab_size"] = padded_vocabulary(
             real, self._full.tensor, self._degree

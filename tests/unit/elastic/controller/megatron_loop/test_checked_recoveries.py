@@ -90,7 +90,7 @@ def test_a_repeated_step_keeps_its_batch_in_every_attempt(successors):
     lose_gpu(stage)
     for norm in 2 * NORM, NORM:
         deferral = Deferral.of(stage.plan.snapshots)
-        assert (stage.plan.resume_step, deferral.at(6), deferral.at(7)) == (6, 0, 1)
+        assert (stage.plan.resume_step, deferral.at(6), deferral.at(7)) == (6, (0, 0), (1, 1))
         repeat(stage, norm)
     assert outcomes(stage) == ["fewer_replicas retried", "fewer_replicas verified"]
 

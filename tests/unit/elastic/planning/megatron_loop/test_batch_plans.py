@@ -1,15 +1,16 @@
 """The microbatches of a job that lacks replicas: interleaved pipelines and the batch tolerance."""
 
 from dataclasses import replace
+from itertools import groupby
 
 import pytest
 from builders import devices_of
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
 from everstep.elastic.planning.megatron.step import plan_step, running_step
-from everstep.elastic.protocol.interleaving import Interleaving
+from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.protocol.interleaving import Interleaving, forward_order
 from everstep.trainer.views.plan_formatting import after_a_loss
 
 LLAMA_405B = replace(shape_of(8, 16, 128, batch=2048, microbatch_group=16), chunks=8)
@@ -19,11 +20,12 @@ LLAMA_405B = replace(shape_of(8, 16, 128, batch=2048, microbatch_group=16), chun
     ("interleaving", "needed", "count", "group"),
     [
         (Interleaving(8, 8, 99), 24, 24, 8),
-        (Interleaving(8, 8, 99), 25, 25, 13),
-        (Interleaving(8, 8, 12), 25, 26, 9),
+        (Interleaving(8, 8, 99), 25, 25, 9),
+        (Interleaving(8, 8, 9), 33, 33, 9),
+        (Interleaving(8, 8, 9), 28, 32, 8),
         (Interleaving(8, 8, 0), 25, 32, 8),
         (Interleaving(8, 8, 99), 3, 8, 8),
-        (Interleaving(4, 8, 99), 11, 11, 7),
+        (Interleaving(4, 8, 99), 11, 11, 6),
         (Interleaving(8), 3, 3, 0),
     ],
 )
@@ -31,9 +33,19 @@ def test_a_count_is_padded_only_if_no_group_that_fits_runs_it(interleaving, need
     assert (interleaving.padded(needed), interleaving.group_for(count)) == (count, group)
 
 
+def test_groups_differ_only_where_megatrons_last_would_be_too_short():
+    def groups(count, group):
+        chunks = [chunk for _, chunk in forward_order(count, 2, 8, group)]
+        return [len(list(passes)) for chunk, passes in groupby(chunks) if chunk == 0]
+
+    assert groups(33, 9) == [9, 8, 8, 8]
+    assert groups(27, 10) == [10, 9, 8]
+    assert groups(40, 16) == [16, 16, 8]
+
+
 def test_an_interleaved_job_that_lost_a_replica_runs_one_more_microbatch():
     step = plan_step(LLAMA_405B, 127)
-    assert (step.whole_microbatches, step.group, step.deferred) == (17, 17, 0)
+    assert (step.whole.microbatches, step.whole.group, step.deferred) == (17, 17, 0)
     assert step.throughput == pytest.approx((16 + 15 / 8) / (17 + 15 / 8))
 
 
@@ -43,29 +55,37 @@ def test_an_interleaved_job_that_lost_a_replica_runs_one_more_microbatch():
 )
 def test_a_tolerance_defers_samples_only_if_that_saves_a_microbatch(replicas, each, deferred):
     step = plan_step(replace(LLAMA_405B, batch_tolerance=0.02), replicas)
-    assert (step.whole_microbatches, step.deferred) == (each, deferred)
+    assert (step.whole.microbatches, step.deferred) == (each, deferred)
 
 
 def test_a_guest_brings_the_missing_samples_within_the_tolerance():
     shape = replace(shape_of(4, 1, 10, batch=80), batch_tolerance=0.03)
     assert plan_step(shape, 9).deferred == 0
-    step = plan_step(shape, 9, [GuestSize(1, 3)])
-    assert (step.whole_microbatches, step.microbatches, step.deferred) == (8, (6,), 2)
+    step = plan_step(shape, 9, [GuestSize(1, 3, 1)])
+    assert (step.whole.microbatches, step.microbatches, step.deferred) == (8, (6,), 2)
 
 
 def test_the_tolerance_that_a_plan_suggests_gives_the_promised_throughput():
     shape = shape_of(replicas=16, batch=64)
-    hint = "train.batch_tolerance=0.07 would raise the throughput from 80.0% to 93.8%"
+    hint = "train.batch_tolerance=0.18 would raise the throughput from 80.0% to 93.8%"
     exact = Cluster(shape, 2).plan(0)
     assert sum(exact.batch_split) == 64
     assert hint in exact.reason and hint in after_a_loss(shape, devices_of(shape))
 
-    shape = replace(shape, batch_tolerance=0.07)
+    shape = replace(shape, batch_tolerance=0.18)
     plan = Cluster(shape, 2).plan(0)
     assert (plan.batch_split, plan.snapshots.deferred) == ((4,) * 15, 4)
-    assert plan.throughput == running_step(shape, plan).throughput == 15 / 16
-    assert plan.reason.endswith("so a step has 60 of 64 samples")
-    assert "60 of 64 samples in a step, at 94%" in after_a_loss(shape, devices_of(shape))
+    assert plan.throughput == running_step(shape, plan).throughput == pytest.approx(15 / 16)
+    assert plan.reason.endswith("or 5 to catch up, for steps of 60 or 75 samples instead of 64")
+    assert "steps of 60 or 75 samples instead of 64, at 94%" in after_a_loss(
+        shape, devices_of(shape)
+    )
+
+
+def test_a_step_that_catches_up_stays_within_the_tolerance_too():
+    step = plan_step(replace(shape_of(replicas=16, batch=64), batch_tolerance=0.07), 15)
+    assert (step.deferred, step.caught_up, step.catch_up.dummies) == (4, 4, 7)
+    assert step.throughput == pytest.approx(4 / 4.5)
 
 
 def test_a_script_that_needs_the_exact_batch_gets_it_and_no_suggestion():

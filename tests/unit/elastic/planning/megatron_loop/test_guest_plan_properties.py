@@ -3,23 +3,25 @@
 from dataclasses import replace
 from itertools import product
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
+from small_model import small_model
 
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace
+from everstep.elastic.planning.megatron.guest_costs import guest_size, pace
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
-from everstep.elastic.planning.megatron.step import plan_step
+from everstep.elastic.planning.megatron.step import plan_step, running_step
 from everstep.elastic.protocol.plan import Action, NoPlan
 from everstep.elastic.protocol.plan_delta import changed, difference
 
 
-def is_runnable(shape, count):
+def is_runnable(stages, chunks, count):
     """Megatron's own conditions for the number of microbatches."""
     # These jobs have the memory to run all their microbatches as one group.
-    return count >= (shape.stages if shape.megatron.microbatch_group else 1)
+    return count >= (stages if chunks > 1 else 1)
 
 
 @st.composite
@@ -44,6 +46,8 @@ def shapes(draw):
         microbatch_group=group,
         guests=GuestRules(tuple(sorted(degrees)), always=draw(st.booleans())),
     )
+    if draw(st.booleans()):  # With known layers, guests may have fewer stages.
+        shape = shape.with_megatron(model=small_model(tensor, layers=12))
     tolerance = draw(st.sampled_from([0.0, 0.0, 0.05, 0.3]))
     return replace(shape, micro_batch_size=2, chunks=2 if group else 1, batch_tolerance=tolerance)
 
@@ -60,7 +64,8 @@ def check_guests(shape, plan):
         (degree,) = {plan.layout.replica(replica).degree for replica in guest.replicas}
         assert degree in rules.guests.degrees
         assert len(guest.replicas) % rules.context == 0
-        assert len(guest.replicas) * degree < together * shape.tensor
+        assert len(guest.replicas) * degree < together * shape.tensor or guest.stages
+        assert guest.stages < shape.stages
     ranks = sorted(plan.megatron_rank(place) for place, _ in plan.placement)
     assert ranks == list(range(len(plan.placement)))
 
@@ -69,9 +74,14 @@ def check_batch(shape, plan):
     context, samples = shape.megatron.context, dict(zip(plan.rows, plan.batch_split, strict=True))
     deferred = plan.snapshots.deferred * shape.micro_batch_size
     assert sum(plan.batch_split) + deferred == shape.global_batch_size
-    assert 0 <= deferred <= shape.batch_tolerance * shape.global_batch_size + 1e-9
+    for change in deferred, plan.snapshots.caught_up * shape.micro_batch_size:
+        assert 0 <= change <= shape.batch_tolerance * shape.global_batch_size + 1e-9
+        assert bool(change) == bool(deferred)
+    assert running_step(shape, plan).throughput == pytest.approx(plan.throughput)
     for guest in plan.guests:
-        assert is_runnable(shape, guest.microbatches)
+        assert is_runnable(
+            guest.stages or shape.stages, guest.chunks or shape.chunks, guest.microbatches
+        )
         taken = sum(samples[replica] for replica in guest.replicas)
         assert taken == len(guest.replicas) // context * guest.microbatches * shape.micro_batch_size
     # So each whole replica has a microbatch of its own also in the smaller steps of a ramp-up.
@@ -99,6 +109,8 @@ def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, 
             (dropping,) = (e for e in plan.alternatives if e.action is Action.DROP_REPLICA)
             assert dropping.throughput < plan.throughput <= 1
         assert MegatronPlanner(shape).newcomers(cluster.situation(*lost), plan) == ()
+        if plan.throughput < 1 - shape.rules.least_gain:
+            assert MegatronPlanner(shape).newcomers(cluster.situation(), plan)
     assert len(cluster.plan().full_tp_replicas) == shape.replicas
 
 
@@ -106,12 +118,18 @@ def test_every_plan_is_sound_and_stays_as_it_is(shape, groups_per_node, spares, 
 @given(shapes(), st.data())
 def test_no_other_division_of_the_microbatches_is_faster(shape, data):
     rules, bubble = shape.megatron, (shape.stages - 1) / shape.chunks
-    shape = replace(shape, megatron=replace(rules, guests=GuestRules((1,))), batch_tolerance=0.0)
+    shape = replace(
+        shape, megatron=replace(rules, guests=GuestRules((1,)), model=None), batch_tolerance=0.0
+    )
     together, total = rules.replicas_together, shape.global_batch_size // shape.micro_batch_size
-    size = st.builds(GuestSize, st.just(rules.context), st.integers(1, shape.tensor))
+    size = st.builds(
+        guest_size, st.just(shape), st.just(rules.context), st.integers(1, shape.tensor)
+    )
     guests = data.draw(st.lists(size, max_size=min(2, shape.replicas // together - 1)))
     whole = shape.replicas - together * len(guests)
-    runnable = [count for count in range(2 * total) if is_runnable(shape, count)]
+    runnable = [
+        count for count in range(2 * total) if is_runnable(shape.stages, shape.chunks, count)
+    ]
 
     def time(counts):
         left = total - sum(counts)

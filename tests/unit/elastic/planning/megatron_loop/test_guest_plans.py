@@ -8,9 +8,10 @@ from megatron_jobs import DEEPSEEK_V3, MegatronJob, llama
 from megatron_stage import shape_of
 
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.planning.megatron.guest_costs import GuestSize, pace, transfer_time
+from everstep.elastic.planning.megatron.guest_costs import pace, transfer_time
 from everstep.elastic.planning.megatron.memory import STAGING_BYTES, guest_bytes, whole_bytes
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.snapshots import Guest
@@ -147,20 +148,20 @@ def test_a_slow_gpu_of_a_guest_matters_once_the_whole_replicas_wait_for_it(slown
 
 def test_the_pace_of_a_guest_counts_its_padding():
     shape = with_model(job_shape(LLAMA_70B.config()), network_bytes=float("inf"))
-    assert pace(shape, GuestSize(1, 4)) == 2
+    assert pace(shape, GuestSize(1, 4, 8)) == 2
     # Attention takes up to twice as long on 7 ranks, and the MLP 8/7 as long.
-    assert 8 / 7 < pace(shape, GuestSize(1, 7)) < 1.3
+    assert 8 / 7 < pace(shape, GuestSize(1, 7, 8)) < 1.3
 
 
 def test_a_guest_waits_for_the_collectives_that_userbuffers_hides():
     shape = with_model(job_shape(LLAMA_70B.config()), tp_overlap=True)
     compute = 6 * (LAYER + 8192 * 64 * 128) / 8 / (0.4 * 989e12)
     collectives = 8 * 8192 * 2 * 3 / 4 / 350e9
-    assert pace(shape, GuestSize(1, 4)) == pytest.approx(2 + collectives / compute, rel=1e-3)
+    assert pace(shape, GuestSize(1, 4, 8)) == pytest.approx(2 + collectives / compute, rel=1e-3)
 
 
 def test_a_guest_loses_more_against_deepep_and_overlap_and_less_within_a_rack():
-    plain, size = job_shape(DEEPSEEK_V3.config()), GuestSize(31, 2)
+    plain, size = job_shape(DEEPSEEK_V3.config()), GuestSize(31, 2, 8)
     deepep = with_model(plain, flex_dispatcher=True)
     overlapped = with_model(deepep, ep_overlap=True)
     assert pace(plain, size) < 1.2 < pace(deepep, size) < 1.8 < pace(overlapped, size) < 2.1
@@ -168,7 +169,7 @@ def test_a_guest_loses_more_against_deepep_and_overlap_and_less_within_a_rack():
 
 
 def test_transfers_grow_with_the_ranks_that_own_a_gradient_and_with_the_guests_of_a_whole_rank():
-    shape, half = with_model(job_shape(LLAMA_70B.config()), tp_overlap=True), GuestSize(1, 4)
+    shape, half = with_model(job_shape(LLAMA_70B.config()), tp_overlap=True), GuestSize(1, 4, 8)
     scores = 10 * 8192 * 64 * 128 / 8
     microbatch = 6 * 8192 * (10 * LAYER / 8 + 8192 * 256 / 64 + scores) / (0.4 * 989e12)
     of_a_byte = PARAMETERS / 50e9 / microbatch
@@ -182,7 +183,7 @@ def test_memory_counts_optimizer_shards_buffers_and_the_guests_larger_shards():
     shape = job_shape(LLAMA_70B.config())
     assert whole_bytes(shape, 4) == PARAMETERS * (6 + 12 / 4)
     assert whole_bytes(shape, 2, guests=2) == PARAMETERS * (6 + (12 + 2 + 2 * 4) / 2)
-    assert guest_bytes(shape, GuestSize(1, 4)) == 2 * PARAMETERS * 6 + STAGING_BYTES
+    assert guest_bytes(shape, GuestSize(1, 4, 8)) == 2 * PARAMETERS * 6 + STAGING_BYTES
 
 
 @pytest.mark.parametrize(
@@ -209,7 +210,9 @@ def test_without_a_memory_limit_no_guest_is_far_larger_than_a_whole_rank():
 
 
 def test_an_expert_parallel_group_keeps_its_degree_and_adopts_experts():
-    plan = Cluster(job_shape(DEEPSEEK_V3._replace(replicas=64).config()), per_node=8).plan(0)
+    shape = job_shape(DEEPSEEK_V3._replace(replicas=64).config())
+    shape = shape.with_megatron(guests=GuestRules((1, 2), why_same_stages="they are fixed"))
+    plan = Cluster(shape, per_node=8).plan(0)
     assert sizes(plan) == [(31, 2)]
     assert "31 of the replicas 0 to 31 run as a guest at TP2" in plan.reason
     assert plan.throughput > 0.9 > 0.55 > alternative(plan, Action.DROP_REPLICA).throughput

@@ -76,7 +76,7 @@ def test_the_batch_is_split_in_whole_microbatches_and_padded():
     shape = replace(shape_of(tensor=1, stages=2, replicas=4, batch=16), micro_batch_size=2)
     plan = Cluster(shape).plan(0)
     assert (plan.batch_split, plan.throughput) == ((6, 6, 4), (2 + 1) / (3 + 1))
-    assert plan.reason.endswith("3 microbatches per replica (1 of 9 are dummy microbatches)")
+    assert "3 microbatches per replica (1 of 9 are dummy microbatches)" in plan.reason
 
 
 def test_a_context_parallel_group_counts_its_samples_once():

@@ -1,5 +1,6 @@
 """The planner adds its estimate to a measured peak, and plans only what fits into the GPU."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -7,25 +8,29 @@ from megatron_cluster import Cluster
 from megatron_jobs import MegatronJob, llama
 
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import GuestSize
 from everstep.elastic.planning.megatron.memory import (
     STAGING_BYTES,
+    allocations,
     guest_bytes,
     guest_peak,
     largest_group,
     largest_guest_group,
     profile_of,
     whole_bytes,
-    whole_memory_problem,
     whole_peak,
 )
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.views.plan_megatron import memory_warning
 
 GB = 10**9
-SHAPE = job_shape(MegatronJob("70B", 8, 8, 4, 32, 8192, llama(80, 8192, 28672)).config())
+FLEXIBLE = job_shape(MegatronJob("70B", 8, 8, 4, 32, 8192, llama(80, 8192, 28672)).config())
+SHAPE = FLEXIBLE.with_megatron(
+    why_no_recomputation="it offloads activations",
+    guests=replace(FLEXIBLE.megatron.guests, why_same_stages="they are fixed"),
+)
 STATE = whole_bytes(SHAPE, 4)
 INTERLEAVED = replace(SHAPE.with_megatron(microbatch_group=8), chunks=5)
 
@@ -60,13 +65,13 @@ def test_frozen_weights_have_no_optimizer_shards_that_could_grow():
 
 def test_fp8_parameter_gather_costs_a_guest_two_more_bytes_per_weight():
     gathered = SHAPE.with_megatron(model=replace(rules_of(SHAPE).model, fp8_weights=True))
-    size = GuestSize(1, 7)
+    size = GuestSize(1, 7, 8)
     weights = (guest_bytes(SHAPE, size) - STAGING_BYTES) / (2 + 4)
     assert guest_peak(gathered, size) - guest_peak(SHAPE, size) == pytest.approx(2 * weights)
 
 
 def test_a_guest_gets_the_largest_group_that_fits():
-    size = GuestSize(1, 7)
+    size = GuestSize(1, 7, 8, 5)
     room = guest_peak(INTERLEAVED, size, 11)
     shape = INTERLEAVED.with_megatron(memory=MemoryProfile(room, room))
     assert largest_guest_group(shape, size) == 11
@@ -78,12 +83,32 @@ def test_a_larger_group_is_allowed_on_a_full_gpu_if_it_needs_less_than_dummy_mic
     assert largest_group(shape, 15) >= 9 > largest_group(shape, 13)
 
 
-def test_a_tolerance_lets_a_job_shrink_that_has_no_room_for_another_microbatch():
-    shape = replace(INTERLEAVED, replicas=16)
-    room = whole_peak(shape, 16) + GB // 2
-    shape = shape.with_megatron(memory=MemoryProfile(room, room))
-    assert whole_memory_problem(shape, 15)
-    assert not whole_memory_problem(replace(shape, batch_tolerance=0.07), 15)
+@pytest.mark.parametrize(
+    ("free", "words"),
+    [
+        (8, r"a guest at TP7 with \d+ microbatches \(recomputing 2 layers per GPU\)"),
+        (0.9, r"per (full )?replica \(recomputing \d layers? per GPU\)"),
+    ],
+)
+def test_recomputation_makes_room_for_what_would_not_fit(free, words):
+    shape = measured(free).with_megatron(why_no_recomputation="")
+    cluster = Cluster(shape, per_node=8)
+    plan = cluster.plan(0)
+    assert re.search(words, plan.reason)
+    allocatable, *peaks = allocations(shape, plan)
+    assert max(peaks) <= allocatable
+    assert not cluster.plan().snapshots.recomputed
+
+
+def test_a_reading_with_recomputation_does_not_show_that_the_job_fits_without():
+    shape = measured(0.9).with_megatron(why_no_recomputation="", guests=None)
+    plan = Cluster(shape, per_node=8).plan(0)
+    peak = allocations(shape, plan)[1]
+    reading = MemoryReading(2, 128, 80 * GB, 4 * GB, whole_bytes(shape, 3), peak)
+    again = Cluster(shape.with_megatron(memory=profile_of(shape, plan, reading)), per_node=8).plan(
+        0
+    )
+    assert again.snapshots.recomputed == plan.snapshots.recomputed == 1
 
 
 def test_the_dry_run_warns_unless_spares_keep_the_layout():

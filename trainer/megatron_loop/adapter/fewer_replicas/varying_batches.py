@@ -1,4 +1,4 @@
-"""Makes Megatron count the samples of a step that defers some of its batch to the next step.
+"""Makes Megatron count the samples of a step that defers some of its batch, or catches up.
 
 Megatron only knows batches that its replicas share evenly, and never lets a batch shrink. So it
 keeps the global batch size of its flags, and these hooks correct what it derives from that: the
@@ -18,7 +18,7 @@ from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
-class SmallerBatches:
+class VaryingBatches:
     """The hooks that replace the global batch size with the samples that a step really had.
 
     They leave other values alone, such as the count of a script that reports `_samples_seen`.

@@ -1,0 +1,51 @@
+"""Gives a guest fewer pipeline stages than the script's flags ask for."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from typing import Any, Final
+
+from everstep.ntp.padded.pipelines import layers_of_virtual_stages
+
+_OTHER_LAYOUTS: Final[dict[str, Any]] = {
+    "num_layers_per_virtual_pipeline_stage": None,
+    "num_virtual_stages_per_pipeline_rank": None,
+    "decoder_first_pipeline_num_layers": None,
+    "decoder_last_pipeline_num_layers": None,
+    "account_for_embedding_in_pipeline_split": False,
+    "account_for_loss_in_pipeline_split": False,
+    # Only in Bridge.
+    "num_layers_in_first_pipeline_stage": None,
+    "num_layers_in_last_pipeline_stage": None,
+    "mtp_standalone": False,
+}
+
+
+def pipeline_flags(args: Namespace, stages: int, chunks: int) -> dict[str, Any]:
+    """Return what replaces the validated `args` for `stages` with `chunks` virtual stages each."""
+    is_interleaved = chunks > 1
+    flags = _OTHER_LAYOUTS | {
+        "pipeline_model_parallel_size": stages,
+        "transformer_pipeline_model_parallel_size": stages,
+        "virtual_pipeline_model_parallel_size": chunks if is_interleaved else None,
+        "pipeline_model_parallel_layout": _layout(args, stages, chunks) if stages > 1 else None,
+        "microbatch_group_size_per_vp_stage": stages,
+        # Two interleaved stages need the overlap, and the other schedules refuse it.
+        "overlap_p2p_comm": is_interleaved,
+        "batch_p2p_comm": not is_interleaved,
+        "overlap_p2p_comm_warmup_flush": False,
+    }
+    return {name: value for name, value in flags.items() if name in args}
+
+
+def _layout(args: Namespace, stages: int, chunks: int) -> Any:
+    from megatron.core.transformer.pipeline_parallel_layer_layout import PipelineParallelLayerLayout
+
+    predictions, left, parts = args.mtp_num_layers or 0, args.num_layers, list[str]()
+    for layers in layers_of_virtual_stages(left + predictions, stages, chunks):
+        parts.append("t" * min(layers, left))
+        left -= len(parts[-1])
+    # The layers of multi-token prediction must share one stage.
+    layout = f"E{'|'.join(parts)}{'m' * predictions}L"
+    # Bridge has already turned its flags into a config, which has parsed the layout.
+    return PipelineParallelLayerLayout(layout, stages) if "bridge" in args else layout
