@@ -45,6 +45,8 @@ ROWS = {
 }
 """The policies that compete under each rule for the global batch."""
 SETTINGS = {"exact": (), "free": ("train.batch_tolerance=0.5",)}
+SEARCH_SEEDS = 6
+"""The most seeds with which the best number of spares is sought."""
 
 
 class Cell(NamedTuple):
@@ -79,7 +81,7 @@ def main() -> None:
             scenario = on_cluster(job, gpus, CLUSTERS[cluster], options.failures)
             column = columns[cluster].setdefault(scenario.shape.workers, {})
             # Whether spares run out depends on how long repairs overlap, which varies the most.
-            seeds = options.seeds * (6 if (cluster, batch) == ("owned", "exact") else 1)
+            seeds = options.seeds * (8 if (cluster, batch) == ("owned", "exact") else 1)
             column |= _cells(scenario, batch, range(seeds))
     for cluster, by_size in columns.items():
         print("", *(f"| {' | '.join(row)} |" for row in _table(cluster, by_size)), sep="\n")
@@ -99,9 +101,12 @@ def on_cluster(job: Scenario, gpus: int, source: Poisson, failures: int) -> Scen
 
 
 def _cells(scenario: Scenario, batch: str, seeds: Sequence[int]) -> Column:
-    trials, cells = Trials(scenario, seeds, "", lambda _, seeds: seeds), {}
+    search = trials = Trials(scenario, seeds[:SEARCH_SEEDS], "", lambda _, seeds: seeds)
+    if len(seeds) > SEARCH_SEEDS:
+        trials = Trials(scenario, seeds, "", lambda _, seeds: seeds)
+    cells = {}
     for name, policy in ROWS[batch].items():
-        spares = trials.best_spares(policy)
+        spares = search.best_spares(policy)
         paid = [
             100 * run.goodput * trials.paid_share(spares) for run in trials.runs(policy, spares)
         ]

@@ -19,7 +19,7 @@ COMPILING = 44 / 150
 # The parts of a restart, in seconds. `SOURCES` says where they come from.
 _IMPORTS, _COMMUNICATORS, _SET_UP, _LOAD_SHARED, _LOAD_LOCAL = 20, 65, 108, 94, 5
 _RESTART_AT_98K, _WARM_SWAP = 600, 20
-_GROUPS = 7
+RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
 
@@ -112,7 +112,7 @@ FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
 
 
 def costs_at(
-    gpus: int, replicas: int, overrides: Mapping[str, float], groups: int = _GROUPS
+    gpus: int, replicas: int, overrides: Mapping[str, float], groups: int = RESTART_GROUPS
 ) -> Costs:
     """Return the published costs for a job of this size, with `overrides` applied.
 
@@ -132,7 +132,7 @@ def costs_at(
     rank_restart = overrides.get("rank_restart", scale * (start + _LOAD_LOCAL))
     rank_scale = rank_restart / (start + _LOAD_LOCAL)
     rerun = overrides.get("script_rerun", rank_scale * _WARM_SWAP)
-    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / _GROUPS)
+    communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / RESTART_GROUPS)
     # In FT-HSDP, connecting all ranks takes 17 s on 16K GPUs, and 200 s on 98K.
     in_place = rerun + groups * communicator + rank_scale * by_size(0, 200 - 17)
     parts_scale = overrides.get("in_place", in_place) / in_place if in_place else 0.0

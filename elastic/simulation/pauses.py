@@ -7,12 +7,12 @@ means that it must start CUDA and compile, the pause is about as long as a resta
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection
 
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.simulation import groups
-from everstep.elastic.simulation.costs import COMPILING, HANGS
+from everstep.elastic.simulation.costs import COMPILING, HANGS, RESTART_GROUPS
 from everstep.elastic.simulation.failures import Failure
 from everstep.elastic.simulation.layouts import Layout
 from everstep.elastic.simulation.scenario import Scenario
@@ -40,7 +40,7 @@ class Pauses:
         costs, rules = self._costs, rules_of(self._shape)
         if any(not hit.gpus for hit in hits):
             self._warm = 0
-            return costs.rank_restart
+            return self._restart(after)
         lost = sum(hit.gpus for hit in set(hits))
         self._warm -= lost
         # The survivors of a DeepEP or Userbuffers group need new processes too.
@@ -54,12 +54,12 @@ class Pauses:
             in_place -= (1 - HANGS) * self._kept_groups(before, after) * costs.communicator
         # A new worker tests its GPU, in a CUDA context of its own, before the plan is made.
         gpu_test = awaits_worker * (1 - COMPILING) * costs.cold_rank
-        return gpu_test + self._with_fallbacks(max(0.0, in_place))
+        return gpu_test + self._with_fallbacks(max(0.0, in_place), after)
 
     def to_grow(self, before: Layout, after: Layout) -> float:
         """Return the pause for taking repaired GPUs back."""
         is_cold = self._takes_cold_gpus(after)
-        return self._with_fallbacks(self._in_place(before, after, is_cold=is_cold))
+        return self._with_fallbacks(self._in_place(before, after, is_cold=is_cold), after)
 
     def _takes_cold_gpus(self, layout: Layout) -> bool:
         return layout.gpus > self._warm and not self._scenario.warm_spares
@@ -69,33 +69,50 @@ class Pauses:
         costs, seconds = self._costs, self._costs.in_place
         if is_cold:
             seconds += costs.cold_rank
-        elif any(degree < self._shape.tensor for degree, _ in self._new_guests(before, after)):
+        elif any(guest.degree < self._shape.tensor for guest in _new_guests(before, after)):
             seconds += COMPILING * costs.cold_rank
-        link = costs.communicator * bool(after.degrees[1:])
         # A new process runs the script for the first time while the others run it again.
-        return link + max(costs.in_place, min(seconds, costs.rank_restart))
+        return self._link(after) + max(costs.in_place, min(seconds, costs.rank_restart))
 
     def _kept_groups(self, before: Layout, after: Layout) -> int:
         """Return how many fewer groups than usual the slowest rank connects, if no GPU joins."""
         if not 0 < (full := _full_replicas(after)) < _full_replicas(before):
             return 0  # The GPUs of a guest may have filled the gap.
         connected = groups.across_replicas(self._shape, full)
-        for degree, stages in self._new_guests(before, after):
-            connected = max(connected, 1 + groups.inside_replica(self._shape, degree, stages))
+        for guest in _new_guests(before, after):
+            world = guest.gpus > 1
+            inside = groups.inside_replica(self._shape, guest.degree, guest.stages)
+            connected = max(connected, world + inside)
         return self._groups - connected
 
-    def _new_guests(self, before: Layout, after: Layout) -> list[tuple[int, int]]:
-        new = Counter(dict(after.degrees[1:])) - Counter(dict(before.degrees[1:]))
-        return [(d, self._shape.stages) for d in new]
-
-    def _with_fallbacks(self, in_place: float) -> float:
+    def _link(self, layout: Layout) -> float:
+        """Return the time to connect the full replicas with the guests."""
         costs = self._costs
-        attempt = in_place + costs.fallback * (costs.failed_attempt + costs.rank_restart - in_place)
-        return self._tried * attempt + (1 - self._tried) * costs.rank_restart
+        if all(guest.stages == self._shape.stages for guest, _ in layout.guests):
+            return costs.communicator * bool(layout.guests)
+        # With fewer stages, the link spans all ranks, and takes as long as the slowest group.
+        others = costs.script_rerun + (self._groups - 1) * costs.communicator
+        return max(costs.communicator, costs.in_place - others)
+
+    def _restart(self, layout: Layout) -> float:
+        """Return the time of a restart of all ranks, which includes some number of groups."""
+        unused = max(0, RESTART_GROUPS - self._groups) * self._costs.communicator
+        return self._costs.rank_restart + max(0.0, self._link(layout) - unused)
+
+    def _with_fallbacks(self, in_place: float, layout: Layout) -> float:
+        costs, restart = self._costs, self._restart(layout)
+        attempt = in_place + costs.fallback * (costs.failed_attempt + restart - in_place)
+        return self._tried * attempt + (1 - self._tried) * restart
+
+
+def _new_guests(before: Layout, after: Layout) -> list[GuestSize]:
+    old = dict(before.guests)
+    return [guest for guest, count in after.guests if count > old.get(guest, 0)]
 
 
 def _full_replicas(layout: Layout) -> int:
-    return sum(n for _, n in layout.degrees[:1])
+    of_guests = sum(guest.replicas * count for guest, count in layout.guests)
+    return sum(count for _, count in layout.degrees) - of_guests
 
 
 def _share_tried_in_place(scenario: Scenario) -> float:

@@ -188,7 +188,7 @@ class MegatronLoop(Strategy):
         shape, gain = self._shape, possible.throughput - present.throughput
         if rules_of(shape).keeps_every_guest:
             return possible.gpus > present.gpus
-        if len(possible.degrees) > 1 and gain <= shape.rules.least_gain / shape.replicas:
+        if possible.guests and gain <= shape.rules.least_gain / shape.replicas:
             return False
         pause, between = self.pause_to_grow(present, possible), self._scenario.between_failures
         return pays(present.throughput, possible.throughput, pause, between)

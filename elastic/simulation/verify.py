@@ -50,8 +50,9 @@ class Check(NamedTuple):
 
 
 def agree(one: Layout, other: Layout) -> bool:
-    """Return whether two layouts have the same TP degrees and the same throughput."""
-    return one.degrees == other.degrees and isclose(one.throughput, other.throughput)
+    """Return whether two layouts have the same TP degrees, guests and throughput."""
+    is_alike = (one.degrees, one.guests) == (other.degrees, other.guests)
+    return is_alike and isclose(one.throughput, other.throughput)
 
 
 def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:

@@ -205,7 +205,11 @@ def verdict(checks: Sequence[Check]) -> Iterator[str]:
 
     def words(layout: Layout) -> str:
         degrees = " + ".join(f"{count} x TP{degree}" for degree, count in layout.degrees)
-        return f"{degrees} at {layout.throughput:.2%}" if degrees else "no replica"
+        return (
+            f"{degrees} on {layout.gpus:,} GPUs at {layout.throughput:.2%}"
+            if degrees
+            else "no replica"
+        )
 
     for loop in dict.fromkeys(check.loop for check in checks):
         own = [check for check in checks if check.loop is loop]

@@ -129,3 +129,13 @@ def test_dropped_replica_leaves_a_warm_gpu_for_the_next_failure(run):
     failures = Failure(1, 4, 1, DAY), Failure(HOUR, 0, 1, DAY)
     first, both = (simulated(job, *failures[:count])["recovery"] for count in (1, 2))
     check_pauses(job, first, both - first)
+
+
+@pytest.mark.chaos
+def test_guest_with_fewer_stages_compiles_nothing(run):
+    faults = [kill(2, "backward", 2)]
+    job = run(
+        f"{PP2} --train-iters 5 --global-batch-size 6", gpus=6, settings=SETTINGS, faults=faults
+    )
+    assert job.entries("ranks_kept")[-1]["ranks"] == 5
+    check_pauses(job, simulated(job, Failure(1, 4, 1, DAY))["recovery"])
