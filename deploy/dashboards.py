@@ -37,6 +37,8 @@ from grafana_foundation_sdk.models.dashboard import (
 
 SOURCE = DataSourceRef(type_val="prometheus", uid="${source}")
 JOB = 'cluster=~"$cluster", job=~"$job"'
+TOKENS_QUERY = "sum by (job) (rate(everstep_tokens_total{JOB}[10m]))"
+"""Tokens are counted when a snapshot commits them, so the window must span many snapshots."""
 WIDTH = 24
 """Number of grid columns in a dashboard."""
 
@@ -74,6 +76,14 @@ class Board:
     title: str
     text: str
     rows: Mapping[str, tuple[Panel, ...]]
+
+
+def _trained(name: str, committed: str) -> str:
+    """Return a query for a gauge of the last step. Older versions show only committed steps."""
+    return f"max by (job) (everstep_trained_{name}{{JOB}} or everstep_{committed}{{JOB}})"
+
+
+_LAST_STEP_AT = _trained("timestamp_seconds", "last_commit_timestamp_seconds")
 
 
 def _rate(name: str, label: str) -> str:
@@ -119,15 +129,15 @@ FLEET = Board(
                 "percentunit",
             ),
             Panel(
-                "Time since the last committed step",
+                "Time since the last step",
                 "The job is stalled if this time is many times its step time.",
-                {"{{job}}": "time() - max by (job) (everstep_last_commit_timestamp_seconds{JOB})"},
+                {"{{job}}": f"time() - {_LAST_STEP_AT}"},
                 "s",
             ),
             Panel(
                 "Tokens per second",
                 "The rate falls when GPUs are missing or slow.",
-                {"{{job}}": _rate("everstep_tokens_total", "job")},
+                {"{{job}}": TOKENS_QUERY},
             ),
             Panel(
                 "Tokens per second per GPU",
@@ -201,7 +211,7 @@ ONE_JOB = Board(
     "The details of one job. Each annotation marks a new plan after a failure or a repair.",
     {
         "": (
-            _number("Step", "The last committed step.", "max by (job) (everstep_step{JOB})"),
+            _number("Step", "The last finished step.", _trained("step", "step")),
             _number("Goodput, last hour", GOODPUT, GOODPUT_QUERY, "percentunit"),
             _number(
                 "Planned throughput",
@@ -229,7 +239,7 @@ ONE_JOB = Board(
             Panel(
                 "Loss",
                 "A gap means that the loss was NaN or infinite.",
-                {"loss": "max by (job) (everstep_loss{JOB})"},
+                {"loss": _trained("loss", "loss")},
             ),
             Panel(
                 "Gradient norm",
@@ -263,7 +273,7 @@ ONE_JOB = Board(
             Panel(
                 "Tokens per second",
                 "The rate falls when GPUs are missing or slow.",
-                {"tokens/s": _rate("everstep_tokens_total", "job")},
+                {"tokens/s": TOKENS_QUERY},
             ),
             Panel(
                 "MFU",

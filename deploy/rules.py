@@ -104,7 +104,7 @@ def recording_rules(selector: str) -> Iterator[tuple[str, str]]:
         )
     useful = 'everstep:state_seconds_total{state="productive"}'
     # The counters grow only with commits, so the time of a stall is not in them yet.
-    stall = f"time() - max by ({JOB}) (everstep_last_commit_timestamp_seconds{{{selector}}}) > 60"
+    stall = f"{_silence(selector)} > 60"
     for window, length in (("5m", 300), ("1h", 3600), ("1d", 86400)):
         counted = f"sum by ({JOB}) (increase(everstep:state_seconds_total[{window}]))"
         yield (
@@ -119,6 +119,14 @@ def recording_rules(selector: str) -> Iterator[tuple[str, str]]:
     yield "everstep:mttr_seconds:1d", f"{seconds} / ({number} > 0)"
     failures = f"sum by ({JOB}, kind) (rate(everstep:failures_total[1h]))"
     yield "everstep:failures:rate1h", failures
+
+
+def _silence(selector: str) -> str:
+    """Return a query for the seconds since a job's last step. Older versions show only commits."""
+    trained, committed = (
+        f"everstep_{name}_timestamp_seconds{{{selector}}}" for name in ("trained", "last_commit")
+    )
+    return f"time() - max by ({JOB}) ({trained} or {committed})"
 
 
 def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
@@ -141,7 +149,7 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
     # A job's series disappear when the job ends, because its processes exit.
     now = of_job("everstep_phase", f'phase!~"{ENDS}"') + " == 1"
     over = f"({phase(ENDS, '1d')}\n    unless {now})"
-    silence = f"time() - {of_job('everstep_last_commit_timestamp_seconds')}"
+    silence = _silence(selector)
     yield Alert(
         "EverstepHalted",
         f"{phase(BAD_ENDS, '1d')}\n  unless {now}\n  unless {phase('completed', '1d')}",
@@ -155,8 +163,9 @@ def alerts(selector: str, limits: Thresholds) -> Iterator[Alert]:
     yield Alert(
         "EverstepNotStepping",
         f"{silence} > clamp_min(10 * {usual}, {limits.silence:g})\n"
-        # Under Megatron's loop, steps are committed with their snapshots.
-        f"  unless {silence} < 10 * {usual} * {interval}\n"
+        # Jobs of earlier versions report steps only with their snapshots.
+        f"  unless ({silence} < 10 * {usual} * {interval}\n"
+        f"    unless {of_job('everstep_trained_timestamp_seconds')})\n"
         f"  unless {over}\n  unless {phase('starting')}",
         "0m",
         "critical",

@@ -43,7 +43,11 @@ def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) 
         flags.append(f"--tensorboard-dir {folder}/tensorboard")
     first = {"PYTHONPATH": checkout / "src", "LD_PRELOAD": gil.build(folder)}
     variables = {name: f"{it}:{os.environ.get(name, '')}".strip(":") for name, it in first.items()}
-    launcher = replace(launchers.everstep(("-m", probe.__name__)), environment=variables)
+    # Every measured step must have a snapshot, as in the releases that lack this setting.
+    has_pace = (checkout / "elastic/snapshots/pace.py").exists()
+    settings = ["megatron.max_snapshot_overhead=null"] * has_pace
+    launcher = launchers.everstep(("-m", probe.__name__), settings=settings)
+    launcher = replace(launcher, environment=variables)
     launchers.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
     found: Run = json.loads((folder / "job/run/logs" / probe.FOUND).read_text())
     if not Path(found["source"]).is_relative_to(checkout):

@@ -30,6 +30,13 @@ tests:
       # This job has long steps.
       - {series: 'everstep_last_commit_timestamp_seconds{job="nearly"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="nearly"}', values: '60x20'}
+      # This job is training between two snapshots.
+      - {series: 'everstep_last_commit_timestamp_seconds{job="spaced"}', values: '0x20'}
+      - {series: 'everstep_trained_timestamp_seconds{job="spaced"}', values: '0+60x20'}
+      - {series: 'everstep_usual_step_seconds{job="spaced"}', values: '20x20'}
+      # A long interval is no excuse for a job that reports its steps in between.
+      - {series: 'everstep_trained_timestamp_seconds{job="fires"}', values: '0x20'}
+      - {series: 'everstep_snapshot_interval_steps{job="fires"}', values: '50x20'}
       # This job is waiting for its nodes.
       - {series: 'everstep_last_commit_timestamp_seconds{job="starts"}', values: '0x20'}
       - {series: 'everstep_usual_step_seconds{job="starts"}', values: '0x20'}

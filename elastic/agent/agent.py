@@ -191,6 +191,8 @@ class Agent:
     async def _save_without_leader(self) -> Departure:
         """Once the agent must exit, save whenever the leader falls silent. Returns to leave."""
         await self._must_exit.wait()
+        if self._life is not None and self._life.lease is not None:
+            self._life.deliver(Notice.MUST_EXIT)
         has_asked_ranks = False
         while True:
             self._leader_is_alive.clear()

@@ -32,6 +32,7 @@ from everstep.elastic.protocol.messages import (
     NodeProgress,
     SignsDropped,
     StepDone,
+    StepTrained,
 )
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.health.classify import Fenced, Signal, classify
@@ -353,12 +354,14 @@ class NodeDevices:
         """Use GPUs again once training reaches the step at which their injected fault ends."""
         lost = {id: d.heals_at for id, d in self.by_id.items() if d.heals_at is not None}
         steps = (
-            report.step for report in progress.reports if lost and isinstance(report, StepDone)
+            report.step
+            for report in progress.reports
+            if lost and isinstance(report, StepDone | StepTrained)
         )
-        committed = max(steps, default=-1)
+        reached = max(steps, default=-1)
         effects: list[Effect] = []
         for device, heals_at in lost.items():
-            if committed >= heals_at:
+            if reached >= heals_at:
                 self.by_id[device].heals_at = None
                 effects += self._readmit(device)
         return effects

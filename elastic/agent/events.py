@@ -78,6 +78,8 @@ class Notice(Enum):
     RECORD_GONE = auto()
     """The agent's registration in the store was deleted or its lease expired, so the job continues
     without the node."""
+    MUST_EXIT = auto()
+    """The agent has been told to stop, and may have to save its snapshots without a leader."""
     LEADER_SILENT = auto()
     """The agent must exit soon, holds no snapshots, and hears nothing from a leader."""
 

@@ -91,8 +91,10 @@ from everstep.elastic.protocol.messages import (
     ShardWritten,
     SnapshotDamaged,
     SnapshotInterval,
+    SnapshotRequested,
     SnapshotWritten,
     StepDone,
+    StepTrained,
     Stop,
     StopRequested,
     StoreMessage,
@@ -326,6 +328,8 @@ class AgentMachine:
                 return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
+            case SnapshotRequested():
+                return [self._send_to_ready(event)]
             case WarmSpares():
                 idle = tuple(member for member in self.devices.ready if member in event.members)
                 return [events.SendToWorkers(event, idle)]
@@ -377,6 +381,8 @@ class AgentMachine:
                 return self._report_progress() if at_once else []
             case events.AskedToLeave(at):
                 return self._drain(at)
+            case Notice.MUST_EXIT:
+                return self._ask_ranks_for_snapshot()
             case Notice.LEADER_SILENT:
                 return self._ask_ranks_to_save()
             case events.TimerExpired(timer):
@@ -424,6 +430,12 @@ class AgentMachine:
         self._drains_since = now
         timeout = events.StartTimer(Timer.DRAIN, self._health.drain_timeout_seconds)
         return [events.Write(self.record), timeout]
+
+    def _ask_ranks_for_snapshot(self) -> list[Effect]:
+        """Ask at once, since there is no time for that when the leader turns out to be gone."""
+        if (plan := self._plans.newest()) is None:
+            return []
+        return [self._send_to_ready(SnapshotRequested(plan.generation))]
 
     def _ask_ranks_to_save(self) -> list[Effect]:
         """Ask for a checkpoint in the leader's place. The ranks' vote spreads the request."""
@@ -579,7 +591,7 @@ class AgentMachine:
             case UpdateChecked():
                 self.orders.record_answer(message)
                 return self._add_report(member, message)
-            case ProfileProgress() | RecoveryChecked():
+            case ProfileProgress() | RecoveryChecked() | StepTrained():
                 return self._add_report(member, message)
             case RankStarted() | InPlaceFailed() | WarmedUp():
                 return self._add_report(member, message)

@@ -32,6 +32,7 @@ from everstep.elastic.protocol.messages import (
     ScriptReport,
     ShardWritten,
     StepDone,
+    StepTrained,
     UserCodeSlow,
     WorkerStatus,
 )
@@ -127,6 +128,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             status = replace(status, committed=report.step, committed_in=report.generation)
             status = replace(status, memory=report.memory) if report.memory else status
             return replace(status, finalized=report.finalized) if report.finalized else status
+        case StepTrained():
+            return replace(status, trained=report)
         case ShardWritten(tier=tier):
             others = (shard for shard in status.written if shard.tier is not tier)
             return replace(status, written=(*others, report))

@@ -24,6 +24,8 @@ class Commits:
     ) -> None:
         self.steps = steps
         self.newest = max(steps.values(), default=before)
+        self.trained = -1
+        """The last step that the workers have reported between two snapshots, before its commit."""
         self._placed = placed
         self._at_newest = countOf(steps.values(), self.newest)
 
@@ -35,6 +37,10 @@ class Commits:
     def behind(self, step: int) -> Iterator[Member]:
         """Iterate lazily over the training workers that have not committed `step`."""
         return (m for m in self._placed if self.steps.get(m, -1) < step)
+
+    def record_trained(self, step: int) -> None:
+        """Record that the workers have finished `step`, which a failure may still undo."""
+        self.trained = max(self.trained, step)
 
     def record_commit(self, member: Member, step: int) -> None:
         """Record that a training worker committed `step`, unless a later commit of it is known."""

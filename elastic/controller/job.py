@@ -351,13 +351,13 @@ class Job(ABC):
         return frozenset(member.device.node for member in self.involved())
 
     def step_in_flight(self) -> int:
-        """Return the step after the last one that is known to be committed."""
-        return self.commits.newest + 1
+        """Return the step after the last one that is known to be finished."""
+        return max(self.commits.newest, self.commits.trained) + 1
 
     @property
     def has_trained(self) -> bool:
         """Whether a step has been committed under the newest plan."""
-        return self.plan is not None and self.step_in_flight() > self.plan.resume_step
+        return self.plan is not None and self.commits.newest >= self.plan.resume_step
 
     # The start.
 

@@ -1,7 +1,7 @@
 """Fault injection into the runtime itself: the leader, an agent, etcd, the network or the job.
 
 The launcher injects these faults, because the components cannot inject them into themselves. It
-reads the last committed step from the run's files, announces the fault in the store, and then fires
+reads the last finished step from the run's files, announces the fault in the store, and then fires
 it. If there is no target process, because there is no leader or a killed process is restarting, the
 launcher announces nothing and tries again later.
 
@@ -47,7 +47,7 @@ DOWN_SECONDS = 2.0
 class _Healing:
     """A scheduled end of an injected fault.
 
-    `heal` is called once step `at_step` is committed, or once the job's clock reaches `at`.
+    `heal` is called once step `at_step` is finished, or once the job's clock reaches `at`.
     """
 
     fault: int
@@ -76,7 +76,7 @@ async def follow(tail: RunTail, injector: ComponentFaults) -> None:
     """Follow the run's files, and fire each fault when it is due, until canceled."""
     while True:
         tail.deliver()
-        await injector.poll(tail.committed, tail.fired)
+        await injector.poll(tail.reached, tail.fired)
         await asyncio.sleep(POLL_SECONDS)
 
 
@@ -112,21 +112,21 @@ class ComponentFaults:
         """Schedule another fault, if it is one that the launcher injects."""
         self._due += launcher_faults([fault])
 
-    async def poll(self, committed: int, journaled: Collection[int] = ()) -> None:
+    async def poll(self, reached: int, journaled: Collection[int] = ()) -> None:
         """Fire the faults that are due, and heal the faults that are over.
 
-        `committed` is the last committed step. `journaled` are the faults recorded in the journal.
+        `reached` is the last finished step. `journaled` are the faults recorded in the journal.
         """
         if self._kills_job.intersection(journaled):
             os.kill(os.getpid(), signal.SIGKILL)
         for fault in list(self._due):
-            in_step = fault.at_step is not None and committed >= fault.at_step - 1
+            in_step = fault.at_step is not None and reached >= fault.at_step - 1
             elapsed = self._clock.now() - self._began
             in_time = fault.at_seconds is not None and elapsed >= fault.at_seconds
-            if (in_step or in_time) and await self._inject(fault, committed + 1):
+            if (in_step or in_time) and await self._inject(fault, reached + 1):
                 self._due.remove(fault)
         for healing in list(self._healings):
-            if committed >= healing.at_step or self._clock.now() >= healing.at:
+            if reached >= healing.at_step or self._clock.now() >= healing.at:
                 self._healings.remove(healing)
                 healing.heal()
 

@@ -19,7 +19,13 @@ from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.attempts import FailureRecord, Response
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.keys import controller_key, decode, job_prefix, leader_key
-from everstep.elastic.protocol.messages import NodeProgress, RecoveryPhase, StepDone, UserCodeSlow
+from everstep.elastic.protocol.messages import (
+    NodeProgress,
+    RecoveryPhase,
+    StepDone,
+    StepTrained,
+    UserCodeSlow,
+)
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import (
@@ -30,6 +36,7 @@ from everstep.elastic.run_files.status import (
     LostGpu,
 )
 from everstep.elastic.run_files.time_breakdown import FULL
+from everstep.elastic.run_files.trained import notice_of
 from everstep.elastic.store.port import Store
 from everstep.ntp.layout.groups import Coordinate
 
@@ -56,9 +63,12 @@ async def stored_status(
     reports = [report for node in progress for report in node.reports]
     at = attrgetter("at")
     last = max((step for step in reports if isinstance(step, StepDone)), key=at, default=None)
+    trained = _uncommitted(snapshot)
+    last_commit_at = trained.committed_at if trained else last.at if last else None
+    newest = trained or last
     slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
-    condition, reason = _condition(snapshot, plan, leader is not None, last, now)
-    is_slow = slow and now - slow.at < SILENT_SECONDS and (last is None or last.at < slow.at)
+    condition, reason = _condition(snapshot, plan, leader is not None, newest, now)
+    is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
         condition, reason = Condition(slow.activity), describe_wait(slow)
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
@@ -77,7 +87,8 @@ async def stored_status(
         reason=reason,
         step=max(snapshot.committed.values(), default=-1),
         generation=snapshot.generation,
-        last_commit_at=last.at if last is not None else None,
+        last_commit_at=last_commit_at,
+        trained=notice_of(trained) if trained and condition not in ENDED else None,
         degrees=plan.degrees() if plan is not None else (),
         vacant=_vacant(plan) if plan is not None else (),
         spares=tuple(
@@ -118,6 +129,16 @@ async def stored_status(
     )
 
 
+def _uncommitted(job: JobSnapshot) -> StepTrained | None:
+    """Return the report of the latest plan's newest step, if that lies between two snapshots."""
+    generation = max(job.plans, default=0)
+    for status in job.statuses.values():
+        if (trained := status.trained) and trained.generation == generation:
+            is_ahead = (generation, trained.step) > (status.committed_in, status.committed)
+            return trained if is_ahead else None
+    return None
+
+
 def _lost_gpus(job: JobSnapshot) -> tuple[LostGpu, ...]:
     """Return the GPUs that are absent, or that have had no worker since their failure."""
     ready = {member.device for node in job.nodes for member in node.ready}
@@ -151,7 +172,11 @@ def _repeated_failure(job: JobSnapshot) -> str | None:
 
 
 def _condition(
-    job: JobSnapshot, plan: Plan | None, is_led: bool, last: StepDone | None, now: float
+    job: JobSnapshot,
+    plan: Plan | None,
+    is_led: bool,
+    last: StepDone | StepTrained | None,
+    now: float,
 ) -> tuple[Condition, str]:
     """Return the job's overall state, such as starting or recovering, and the reason for it."""
     if job.stop is not None:

@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from itertools import product
 
 from msgspec import UNSET
+from msgspec.structs import asdict
 from prometheus_client import Metric
 from prometheus_client.core import InfoMetricFamily
 from prometheus_client.samples import Exemplar
@@ -132,6 +133,7 @@ class JobMetrics:
                     value={"version": self._version, "name": self._stats.job},
                 ),
                 *self._progress(now),
+                *self._newest_step(),
                 *self._checkpoints(now),
                 *self._time(now),
                 *self._trouble(),
@@ -239,10 +241,25 @@ class JobMetrics:
         if self._stats.sees_steps:
             yield gauge("last_commit_timestamp_seconds", text, at)
         if line is not None:
-            yield gauge("loss", "Mean training loss of the latest step.", _number(line["loss"]))
-            text = "Gradient norm of the latest step, before clipping."
+            text = "Mean training loss of the latest committed step."
+            yield gauge("loss", text, _number(line["loss"]))
+            text = "Gradient norm of the latest committed step, before clipping."
             yield gauge("gradient_norm", text, _number(line["grad_norm"]))
             yield from _speed(line)
+
+    def _newest_step(self) -> Iterator[Metric]:
+        """Yield the gauges that also advance between two snapshots."""
+        stats = self._stats
+        line = asdict(stats.trained) if stats.trained else stats.line
+        text = "Latest finished step, which is ahead of `everstep_step` between two snapshots."
+        yield gauge("trained_step", text, stats.reached)
+        if stats.sees_steps:
+            at = max(stats.started_at, stats.trained_at)
+            text = "Unix time at which the job last finished a step or started."
+            yield gauge("trained_timestamp_seconds", text, at)
+        if line is not None:
+            text = "Mean training loss of the latest finished step, committed or not."
+            yield gauge("trained_loss", text, _number(line["loss"]))
 
     def _checkpoints(self, now: float) -> Iterator[Metric]:
         sees_saves = self._stats.started_at and self._stats.sees_steps

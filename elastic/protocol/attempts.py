@@ -67,12 +67,14 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     tried_update: bool = False
     tried_size: bool = False
     only_saved: bool = False
+    trained: int = -1
+    """The last step that the plan is known to have finished between two snapshots."""
 
     @property
     def step(self) -> int:
         """The step that failed. Unless the error names it, it may also be the next one."""
         # A rank that has not loaded its state yet believes that it is in step 0.
-        return max(self.committed + 1, self.error.step or 0)
+        return max(self.committed + 1, self.trained + 1, self.error.step or 0)
 
 
 class Response(StrEnum):

@@ -45,6 +45,7 @@ from everstep.elastic.protocol.journal.job import (
     WallClockSetEntry,
     WorkersReadyEntry,
 )
+from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.journal.recovery import (
     GrowthPostponedEntry,
     GuestsRefusedEntry,
@@ -223,6 +224,7 @@ class JobStats:
     clock_skew: float = 0.0
     """The largest backward jump in journal times, or change of a wall clock, in seconds."""
     _checkpoints: deque[CheckpointEntry] = field(default_factory=lambda: deque(maxlen=KEPT))
+    _trained: TrainedNotice | None = None
     _first_replicas: int | None = None
     _journal_at: float = 0.0
     _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
@@ -231,6 +233,28 @@ class JobStats:
     def sees_steps(self) -> bool:
         """Whether everstep follows the job's steps, instead of only restarting its command."""
         return not (self.obstacles and self.obstacles.hooks)
+
+    @property
+    def trained(self) -> TrainedNotice | None:
+        """The newest step of the running ranks, if it is still waiting for a snapshot."""
+        notice, plan = self._trained, self.plan
+        if notice is None or plan is None or self.phase not in ("running", "quiescing"):
+            return None
+        is_ahead = self.line is None or notice.step > self.line["step"]
+        return notice if is_ahead and notice.generation == plan.generation else None
+
+    @property
+    def trained_at(self) -> float:
+        """The time at which the job last finished a step, even one that was undone, or 0."""
+        committed_at: float = self.line["at"] if self.line is not None else 0.0
+        return max(committed_at, self._trained.at if self._trained else 0.0)
+
+    @property
+    def reached(self) -> int:
+        """The newest step that is known to be finished, committed or not, or -1."""
+        if trained := self.trained:
+            return trained.step
+        return int(self.line["step"]) if self.line is not None else -1
 
     @property
     def warm_spares(self) -> list[str]:
@@ -261,6 +285,9 @@ class JobStats:
             return
         at = entry.at
         self.last_at = max(self.last_at, at)
+        if isinstance(entry, TrainedNotice):
+            self._trained = entry
+            return
         self.time_breakdown.add(entry)
         self.spikes.add(entry)
         if self.loop == "everstep" or not isinstance(entry, _AT_ITS_STEP):

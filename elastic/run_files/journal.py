@@ -49,6 +49,7 @@ from everstep.elastic.protocol.journal.job import (
     WorkersReadyEntry,
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry, TakenBackEntry
 from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.elastic.protocol.journal.training import (
@@ -56,7 +57,13 @@ from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
     ReplicasDifferEntry,
 )
-from everstep.elastic.protocol.messages import AgentRecord, NodeProgress, StepDone, StoreMessage
+from everstep.elastic.protocol.messages import (
+    AgentRecord,
+    NodeProgress,
+    StepDone,
+    StepTrained,
+    StoreMessage,
+)
 from everstep.elastic.protocol.plan import Action, Plan
 from everstep.elastic.run_files.lines import (
     DamagedFile,
@@ -71,6 +78,7 @@ from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, write_missing
 from everstep.elastic.run_files.steps import CommittedStep, DiscardedSteps, StepAssembler, is_void
 from everstep.elastic.run_files.summary import SummarizedStep, summarize
 from everstep.elastic.run_files.time_breakdown import StepLine
+from everstep.elastic.run_files.trained import TrainedFile, notice_of
 from everstep.elastic.run_files.writer import Dropped, LineWriter, WaitingCut, WaitingLine
 
 Record = TypeVar("Record")
@@ -140,6 +148,8 @@ class Recorder:
         self._journal_file = LineFile(run_dir / JOURNAL, open_file)
         self._steps_file = LineFile(run_dir / STEPS, open_file)
         self._lines = LineWriter()
+        self._trained: TrainedNotice | None = None
+        self._trained_file = TrainedFile(run_dir)
         for file in (self._journal_file, self._steps_file):
             # An empty write creates the file, or repairs its torn last line.
             self._lines.add(WaitingLine(file, b"", None, is_step=False))
@@ -153,7 +163,7 @@ class Recorder:
     @property
     def waiting(self) -> int:
         """The number of lines that are not written yet."""
-        return len(self._lines)
+        return len(self._lines) + (self._trained is not self._trained_file.known)
 
     @property
     def waits_since(self) -> int | None:
@@ -188,6 +198,9 @@ class Recorder:
                 for report in seen.reports:
                     if isinstance(report, StepDone):
                         self._write_steps(self._steps.add_report(report, revision))
+                    elif isinstance(report, StepTrained):
+                        self._trained = notice_of(report)
+                        self._listener(self._trained)
 
     def _record_workers(self, at: float, agent: AgentRecord) -> None:
         node, host, ready = agent.node, agent.host, tuple(map(str, agent.ready))
@@ -248,12 +261,15 @@ class Recorder:
         """
         write_missing(self.run_dir, self._inputs, self._open_file)
         self._lines.write(may_go_on)
+        if may_go_on():
+            self._trained_file.write(self._trained, self._open_file)
 
     def conclude(self) -> None:
         """Write the buffered lines, and summary.json if the job has ended. Raises OSError."""
         self.write()
         if self._outcome is None:
             return
+        self._trained_file.remove()
         entries = list(self._read_journal())
         steps = list(self._read(STEPS, SummarizedStep))
         summary = summarize(self._job, entries, steps, self._outcome)

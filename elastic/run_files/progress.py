@@ -7,9 +7,11 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import fmean, median, mode
+from typing import Self
 
 import msgspec
 
+from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.time_breakdown import StepLine
 
@@ -47,6 +49,20 @@ class Progress(msgspec.Struct, frozen=True):
     tflops_per_gpu: float | None = None
     mfu: float | None = None
     peak_memory_bytes: int | None = None
+
+    def up_to(self, trained: TrainedNotice | None) -> Self:
+        """Return the progress as of a later step that is not committed yet, if there is one."""
+        if trained is None or trained.step <= self.step:
+            return self
+        last, left = (self.steps or 0) - 1, self.seconds_left
+        return msgspec.structs.replace(
+            self,
+            step=trained.step,
+            loss=trained.loss,
+            grad_norm=trained.grad_norm,
+            learning_rate=trained.learning_rate,
+            seconds_left=left and left * max(0, last - trained.step) / (last - self.step),
+        )
 
 
 @dataclass(slots=True)

@@ -22,12 +22,12 @@ INPUTS = ("config.yaml", "faults.yaml", "model.json")
 JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
-STATS_CACHE = "figures.cache"
+STATS_CACHE, TRAINED = "figures.cache", "trained.json"
 CODE_FILE = "code.zip"
 """The file with the saved copy of the user's code. Processes that join the job later run this copy.
 """
 BATCHES = "batches"
-PARTS = (*RECORDS, STATS_CACHE, CODE_FILE, *INPUTS, BATCHES, "logs", "injected")
+PARTS = (*RECORDS, STATS_CACHE, TRAINED, CODE_FILE, *INPUTS, BATCHES, "logs", "injected")
 LOCK = "launcher.lock"
 
 
@@ -106,7 +106,7 @@ def claim(path: Path) -> None:
 
 def reopen(path: Path) -> None:
     """Prepare `path` for resuming its run. The journal and the step lines are kept."""
-    _remove(path, (SUMMARY, *INPUTS))
+    _remove(path, (SUMMARY, TRAINED, *INPUTS))
 
 
 def release(path: Path) -> None:

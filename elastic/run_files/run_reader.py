@@ -24,6 +24,7 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import Tail
 from everstep.elastic.run_files.time_breakdown import StepLine
+from everstep.elastic.run_files.trained import TrainedFile
 
 PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
@@ -88,6 +89,7 @@ class RunReader:
     def __init__(self, run_dir: Path, start: Position = BEGINNING) -> None:
         self._journal = _Source(run_dir / JOURNAL, start.ends[0][0], JournalEntry)
         self._steps = _Source(run_dir / STEPS, start.ends[1][0], _Shown)
+        self._trained = TrainedFile(run_dir)
         # Hashes of all entries read, because the journal is reread if its last line is removed.
         self._seen = set(start.seen)
         self._generation = start.generation
@@ -111,7 +113,7 @@ class RunReader:
         """Yield new journal entries one by one, and new lines of steps.jsonl in lists.
 
         A list has consecutive steps that ran under the same plan. Only its first step can include
-        validation or follow a checkpoint save.
+        validation or follow a checkpoint save. The notice of an uncommitted step comes last.
         """
         self._journal.may_have_more = self._steps.may_have_more = True
         while True:
@@ -119,6 +121,7 @@ class RunReader:
                 if not source.waiting and source.may_have_more:
                     source.read_part()
             if not self._journal.waiting and not self._steps.waiting:
+                yield from self._trained.read()
                 return
             yield from self._batch() if self._is_step_next() else self._entry()
 

@@ -1,7 +1,7 @@
 """The status of a job at a given time, computed from its statistics without I/O.
 
 A run whose processes were killed records nothing about that. A job that should be training
-therefore counts as silent once its last commit is much older than a step takes.
+therefore counts as silent once its last step is much older than a step takes.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from everstep.elastic.planning.protection import Protection
 from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import WorkersReadyEntry
+from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.journal.recovery import (
     PlannedGuest,
     RanksKeptEntry,
@@ -26,7 +27,7 @@ from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import goodput
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
-"""A job counts as silent once it has committed no step for both this many seconds and this many
+"""A job counts as silent once it has finished no step for both this many seconds and this many
 step times."""
 LONGEST_RECOVERY = 900.0
 """The seconds without a journal entry after which a starting or recovering job counts as silent."""
@@ -146,6 +147,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """What a job on Megatron's loop does without, as in the journal."""
     repeated_failure: str | None = None
     """The error that such a job keeps having, until it commits a step."""
+    trained: TrainedNotice | None = None
+    """The newest step, if it lies between two snapshots. `step` and `progress` are committed."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -228,6 +231,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         bans=tuple(stats.bans),
         repeated_failure=stats.retry.reason if stats.retry and condition not in ENDED else None,
         sees_steps=stats.sees_steps,
+        trained=stats.trained,
         last_recovery=stats.kept,
         warm_spares=tuple(stats.warm_spares),
         last_spike=stats.spikes.latest,
@@ -250,8 +254,8 @@ def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:
         return found
     if (slow := stats.slow_user_code) and now < slow.began_at + slow.limit_seconds:
         return Condition(slow.activity), slow.began_at, slow.reason
-    # On Megatron's loop, steps are committed with their snapshots.
-    steps = SILENT_STEPS * stats.snapshot_interval
+    # Jobs of earlier versions report steps only with their snapshots.
+    steps = SILENT_STEPS * (1 if stats.trained else stats.snapshot_interval)
     limit = max(SILENT_SECONDS, steps * stats.time_breakdown.usual_seconds)
     if stats.condition in (Condition.STARTING, Condition.RECOVERING) or not stats.sees_steps:
         limit = max(limit, LONGEST_RECOVERY)

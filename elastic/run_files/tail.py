@@ -15,6 +15,7 @@ from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
 from everstep.elastic.run_files.journal import Listener, WrittenStep
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
+from everstep.elastic.run_files.trained import TrainedFile
 
 KNOWN_BYTES = 64
 """The number of bytes at the end of a line by which the line is recognized. They suffice because
@@ -85,19 +86,27 @@ class RunTail:
         self._listener = listener
         lines = read_lines(run_dir / STEPS, WrittenStep, on_damage=lambda _: None)
         self._newest = max(((line.generation, line.step) for _, line in lines), default=(0, -1))
-        self.committed = -1
-        """The last step that was delivered, or -1."""
+        self._trained = TrainedFile(run_dir)
+        self._reached = 0, -1
         self.fired: set[int] = set()
         """The ids of the injected faults that the delivered entries report as fired."""
+
+    @property
+    def reached(self) -> int:
+        """The newest step that was delivered, committed or not, or -1."""
+        return self._reached[1]
 
     def deliver(self) -> None:
         """Pass the new step lines and journal entries to the listener."""
         for step in self._steps.read():
             # A rollback removes lines, after which the file is read again from its start.
             if (newest := (step["generation"], step["step"])) > self._newest:
-                self._newest, self.committed = newest, step["step"]
+                self._newest, self._reached = newest, max(newest, self._reached)
                 self._listener(step)
         for entry in self._journal.read():
             if isinstance(entry, FaultInjectedEntry):
                 self.fired.add(entry.fault)
             self._listener(entry)
+        for notice in self._trained.read():
+            self._reached = max(self._reached, (notice.generation, notice.step))
+            self._listener(notice)

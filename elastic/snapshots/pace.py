@@ -2,11 +2,19 @@
 
 Every rank has a `Pace`, and gives it the same steps and vote results, so all take the same
 snapshots. A *cost* is the time for which one snapshot delays training, in steps.
+
+A rank that wants a snapshot early says so in the vote after its step, and waits for the result. If
+all have said so, all are waiting, and take it there. Otherwise some have begun the next step, and
+join in when they count the vote at its end. So no rank waits while none wants a snapshot.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
+from collections.abc import Collection
+from itertools import pairwise
+from statistics import median
 from typing import Literal, TypeAlias
 
 from everstep.elastic.protocol.snapshots import IntervalCause
@@ -15,20 +23,28 @@ from everstep.elastic.snapshots.commits import SLOTS
 WINDOW_STEPS = 20
 """The fewest steps over which the interval and the cost are averaged."""
 LONGEST_INTERVAL = 100
-"""A step is reported only with its snapshot, so a job with rarer ones would look stuck."""
-SHORTER_BY = 0.75
-"""The interval shrinks only by this factor or more, so that it does not follow noise."""
+"""Each rank keeps the reports of its uncommitted steps, and sends them all with the commit."""
+LEAST_CHANGE = 0.75
+"""The interval changes only by this factor or more, so that it does not follow noise."""
+COMMIT_STEPS = 2
+"""The steps from a snapshot to its commit, if it is copied within a step."""
 SECONDS_AT_RISK = 120.0
 """The most work that `auto` lets a failure undo."""
 NEGLIGIBLE_COST = 0.001
 """Below this cost, `auto` has too little to gain from leaving a step without a snapshot."""
+AS_PLANNED, EARLY, URGENT = "as planned", "early", "urgent"
+"""The words in which a rank says when it wants the next snapshot."""
 
 Limit: TypeAlias = float | Literal["auto"] | None
 """A value of megatron.max_snapshot_overhead."""
 
 
 def snapshot_interval(
-    limit: Limit, cost: float, step_seconds: float, between_failures: float
+    limit: Limit,
+    cost: float,
+    step_seconds: float,
+    between_failures: float,
+    commit_steps: int = COMMIT_STEPS,
 ) -> int:
     """Return the steps from one snapshot to the next, given the expected seconds between failures.
 
@@ -43,19 +59,23 @@ def snapshot_interval(
     if cost < NEGLIGIBLE_COST or step_seconds <= 0:
         return 1
     best = math.sqrt(2 * cost * (between_failures or math.inf) / step_seconds)
-    # A recovery that is checked goes back to the snapshot before the newest.
-    safe = SECONDS_AT_RISK // (2 * step_seconds)
-    return max(1, round(min(best, safe, LONGEST_INTERVAL)))
+    return max(1, round(min(best, _longest_safe(step_seconds, commit_steps), LONGEST_INTERVAL)))
+
+
+def _longest_safe(step_seconds: float, commit_steps: int) -> float:
+    # Until a snapshot is committed, a recovery that is checked may load the one before it.
+    return SECONDS_AT_RISK // step_seconds - commit_steps if step_seconds > 0 else 0.0
 
 
 class Pace:
-    """The interval between the snapshots of one plan, in which each rank has `slots` buffers.
+    """The snapshots of one plan, in which each rank has `slots` buffers.
 
-    With a `limit`, snapshots may add that fraction to the time of the steps.
+    After each step, a rank casts its `ballot`, reads the result at once if it `awaits_vote`, takes
+    a snapshot if one `is_due`, and calls `step_ends`. `now` is a time on the rank's own clock.
     """
 
-    def __init__(self, limit: Limit, slots: int = SLOTS) -> None:
-        self._limit, self.slots = limit, slots
+    def __init__(self, limit: Limit, slots: int = SLOTS, between_failures: float = 0.0) -> None:
+        self._limit, self.slots, self._between_failures = limit, slots, between_failures
         self._cost: float | None = None
         self._for_cost = 1
         self._newest: int | None = None
@@ -63,6 +83,14 @@ class Pace:
         self._was_late = False
         self._achieved = 0.0
         """The interval of the last window if a due snapshot found no buffer, and otherwise 0."""
+        self._commit_steps = COMMIT_STEPS
+
+        # The rest differs from rank to rank, and so only decides ballots.
+        self._is_wanted = self._is_urgent = False
+        self._ends: deque[float] = deque(maxlen=WINDOW_STEPS + 1)
+        self._taken_at = 0.0
+        self.awaits_vote = False
+        """Whether the latest ballot asks for a snapshot that is not due, or for a commit."""
 
     @property
     def planned(self) -> int:
@@ -72,7 +100,7 @@ class Pace:
 
     @property
     def interval(self) -> float:
-        """The average number of steps between two snapshots."""
+        """The average number of steps between two snapshots, without those that are asked for."""
         return max(float(self.planned), self._achieved)
 
     @property
@@ -87,17 +115,49 @@ class Pace:
         """The fraction that snapshots add to the time of the steps, once it is measured."""
         return None if self._cost is None else self._cost / self.interval
 
-    def is_due(self, step: int) -> bool:
-        """Return whether `step` should get a snapshot. The first step of a plan always does."""
+    @property
+    def step_seconds(self) -> float:
+        """The median time from one of the recent steps to the next, or 0 if it is unknown."""
+        return median([end - start for start, end in pairwise(self._ends)] or [0.0])
+
+    def ask(self, *, is_urgent: bool = False) -> None:
+        """Vote for a snapshot from now on, until one is taken.
+
+        If the request `is_urgent`, vote for committing every step before the next one begins.
+        """
+        self._is_wanted = True
+        self._is_urgent |= is_urgent
+
+    def ballot(self, step: int, now: float) -> list[str]:
+        """Return this rank's words in the vote after `step`, if training continues."""
+        self._ends.append(now)
+        is_early = not self.is_due(step) and (self._is_wanted or self._risks_too_much(now))
+        self.awaits_vote = self._is_urgent or is_early
+        return [URGENT if self._is_urgent else EARLY if is_early else AS_PLANNED]
+
+    def _risks_too_much(self, now: float) -> bool:
+        """Return whether an evaluation or slower steps have used up the time of the interval."""
+        if self._limit != "auto" or self._for_cost == 1:
+            return False
+        # This is when a snapshot of the next step would be committed.
+        committed_at = now + (1 + self._commit_steps) * self.step_seconds
+        return committed_at - self._taken_at > SECONDS_AT_RISK
+
+    def is_due(self, step: int, words: Collection[str] = ()) -> bool:
+        """Return whether `step` should get a snapshot. The first step of a plan always does.
+
+        `words` is the result of the vote after that step, if this rank has awaited it.
+        """
+        if words and AS_PLANNED not in words:
+            return True
         return self._newest is None or step >= self._newest + self.planned
 
-    def delays_commit(self, step: int) -> bool:
-        """Return whether the vote after `step` should leave the newest snapshot uncommitted.
-
-        A recovery is checked by repeating a step between two snapshots, so the earlier one must
-        stay until the next is due. Other recoveries load the newest, committed or not.
-        """
-        return not self.is_due(step + 1)
+    def count(self, words: Collection[str], step: int, committed: int | None) -> None:
+        """Take in a vote that was counted after `step`, and the snapshot that it committed."""
+        self._is_urgent |= URGENT in words
+        self._is_wanted |= EARLY in words and AS_PLANNED in words
+        if committed is not None:
+            self._commit_steps = max(COMMIT_STEPS, step - committed)
 
     def step_ends(self, step: int, has_snapshot: bool) -> bool:
         """Count a step, and return whether it ends a window, after which the cost is voted on."""
@@ -106,7 +166,8 @@ class Pace:
         self._steps += 1
         if has_snapshot:
             self._newest, self._taken = step, self._taken + 1
-        if self._steps < WINDOW_STEPS or not is_due:
+            self._is_wanted, self._taken_at = False, self._ends[-1]
+        if self._steps < WINDOW_STEPS or not (is_due or has_snapshot):
             return False
         self._achieved = round(self._steps / max(1, self._taken), 1) * self._was_late
         self.restart_window()
@@ -116,9 +177,21 @@ class Pace:
         """Leave the steps so far out of the next average."""
         self._steps, self._taken, self._was_late = 0, 0, False
 
-    def adopt(self, cost: float) -> None:
-        """Choose the interval for the highest cost that any rank has measured."""
-        self._cost = cost
-        needed = snapshot_interval(self._limit, cost, 0.0, 0.0)
-        if not SHORTER_BY * self._for_cost < needed < self._for_cost:
+    def adopt(self, cost: float, step_seconds: float) -> None:
+        """Choose the interval for the highest cost that any rank has measured.
+
+        A small change is ignored, unless the present interval breaks what the setting promises.
+        """
+        self._cost, present = cost, self._for_cost
+        needed = snapshot_interval(
+            self._limit, cost, step_seconds, self._between_failures, self._commit_steps
+        )
+        longest = _longest_safe(step_seconds, self._commit_steps)
+        must_change = present > longest if self._limit == "auto" else needed > present
+        if must_change or min(needed, present) <= LEAST_CHANGE * max(needed, present):
             self._for_cost = needed
+
+
+def commits_at_once(words: Collection[str]) -> bool:
+    """Return whether all ranks have voted to commit their step before they begin the next."""
+    return URGENT in words and EARLY not in words and AS_PLANNED not in words

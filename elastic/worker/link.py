@@ -34,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     RankMessage,
     SaveRequested,
+    SnapshotRequested,
     Stop,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -42,7 +43,15 @@ from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.updates import CheckUpdate
 
 Received = (
-    Quiesce | Adopt | SaveRequested | Finalize | Stop | FaultFiredNotice | NewFault | HealRequested
+    Quiesce
+    | Adopt
+    | SaveRequested
+    | SnapshotRequested
+    | Finalize
+    | Stop
+    | FaultFiredNotice
+    | NewFault
+    | HealRequested
 )
 """The messages from the agent, after incremental plan changes have been turned into complete plans.
 """

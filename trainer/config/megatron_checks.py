@@ -12,6 +12,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
 
 _FORMER_DEFAULTS: Final = {
+    "megatron.max_snapshot_overhead": None,
     "model.transformer_impl": "local",
     "rerun.tolerance": 0,
     "train.weights_digest_every": 1,

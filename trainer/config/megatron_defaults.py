@@ -27,7 +27,7 @@ HEALTH: Final = {
 }
 """The timeouts for Megatron's loop on GPUs. The settings' own defaults suit everstep's loop."""
 CHECKPOINT: Final = {
-    # The snapshots have every step, so an interrupted save need not be repeated.
+    # The snapshots have the recent steps, so an interrupted save need not be repeated.
     "retry_after_failure": False,
     # The ranks agree on the step to save within two steps, and then Megatron saves.
     "grace_seconds": 600.0,

@@ -125,7 +125,7 @@ class ScriptConfig(Settings):
     """
     loop: Literal["everstep", "megatron"] = "everstep"
     """Training loop that runs the script. `megatron` runs the script's own call of `pretrain`, with
-    a snapshot of every step in host memory. `everstep` runs everstep's loop with the script's
+    snapshots of its state in host memory. `everstep` runs everstep's loop with the script's
     model, data and loss."""
     fallback: bool = False
     """Let a job for Megatron's loop fall back to everstep's loop when only everstep's loop can run

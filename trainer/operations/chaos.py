@@ -178,7 +178,9 @@ class Campaign:
             if job.loop.campaign.injects_while_degraded and stats.condition is Condition.DEGRADED:
                 is_full = stats.active >= self._active
             since = stats.plan.resume_step if stats.plan else 0
-            return is_full and job.step > max(step, since + LEARNED + 1)
+            # Stragglers are found in committed steps, which the next fault must not undo.
+            committed: int = stats.line["step"] if stats.line else -1
+            return is_full and committed >= max(step, since + LEARNED + 1)
 
         until = time.monotonic() + _patience(job)
         while not job.wait(has_recovered, 10.0):

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from everstep.elastic.protocol.journal.job import ProfileEntry
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.run_files.job_stats import Condition
+from everstep.elastic.run_files.time_breakdown import LATE_STEPS
 from everstep.health.formatting import counted
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.operations.running_job import RunningJob
@@ -44,8 +45,9 @@ def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileReq
         ranks.update(range(first, last + 1))
     assert stats.plan is not None and stats.line is not None
     seconds = max(stats.time_breakdown.usual_seconds or stats.line["seconds"], 1e-3)
-    # On Megatron's loop the ranks are ahead of the newest committed step.
-    ahead = LEAD_SECONDS / seconds + stats.time_breakdown.late_steps
+    # On Megatron's loop the ranks are ahead of the newest step that they have reported.
+    late = LATE_STEPS if stats.trained else stats.time_breakdown.late_steps
+    ahead = LEAD_SECONDS / seconds + late
     lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
     generation, ordered = stats.plan.generation, tuple(sorted(ranks))
     return ProfileRequested(uuid4().int % 10**6, generation, ordered, job.step + lead, steps)

@@ -65,7 +65,7 @@ class RunningJob:
     @property
     def step(self) -> int:
         """The number of the step that the job is computing."""
-        return int(self.stats.line["step"]) + 1 if self.stats.line else 0
+        return self.stats.reached + 1
 
     def require_steps(self, command: str) -> None:
         """Raise ValueError if everstep does not see the steps that `command` would wait for."""

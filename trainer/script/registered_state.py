@@ -28,7 +28,7 @@ def register_state(name: str, stateful: Stateful) -> None:
     must be the same at every start. A second object with that name raises a ValueError, and one
     without the two methods below raises a TypeError.
 
-    `stateful.state_dict()` is called after every step. Its result may contain tensors, numpy
+    `stateful.state_dict()` is called for each snapshot. Its result may contain tensors, numpy
     arrays, numbers, strings, enums and dataclasses, in lists, tuples, sets, deques and dicts. With
     anything else, the job says so and recovers from checkpoints. The next step waits while tensors
     are copied from the GPU, and they take host memory like the rest of a snapshot.

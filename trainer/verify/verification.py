@@ -121,6 +121,7 @@ class _Jobs:
     def __init__(self, command: Command, schedule: Schedule, folder: Path) -> None:
         self._command, self._schedule, place = command, schedule, command.allocation
         self._first: int | None = None
+        self._settings: list[str] = []
         if any(map(folder.resolve().is_relative_to, command.protected)):
             raise ValueError(
                 f"{folder} is inside the script's checkpoints or logs. Give another --run-dir."
@@ -144,6 +145,9 @@ class _Jobs:
                 f"The script saves to {saves.location} in a way that everstep cannot redirect. "
                 "Let it take that directory from --save."
             )
+        if config.megatron.max_snapshot_overhead == "auto":
+            # Otherwise the measured costs, and the state that a kill restores, depend on --steps.
+            self._settings = ["--set=megatron.max_snapshot_overhead=null"]
         return config
 
     def torchrun(self, name: str, title: str) -> Run:
@@ -191,7 +195,8 @@ class _Jobs:
         return [f"--faults={path}", *(f"--set={setting}" for setting in (*settings, exact))]
 
     def _everstep(self, title: str, orders: Orders, *options: str) -> Run:
-        line = self._command.under_everstep(orders.scratch, f"--run-dir={orders.run_dir}", *options)
+        options = f"--run-dir={orders.run_dir}", *self._settings, *options
+        line = self._command.under_everstep(orders.scratch, *options)
         run = self._train(title, line, orders)
         if run.problem:
             print(run.problem, file=sys.stderr)

@@ -39,6 +39,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     SnapshotDamagedEntry,
     SnapshotIntervalEntry,
     SnapshotNotWrittenEntry,
+    SnapshotRequestedEntry,
     SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -73,7 +74,7 @@ from everstep.elastic.protocol.journal.job import (
     WallClockSetEntry,
     WorkersReadyEntry,
 )
-from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice, TrainedNotice
 from everstep.elastic.protocol.journal.recovery import (
     DisksAwaitedEntry,
     GrowthPostponedEntry,
@@ -195,6 +196,7 @@ SENTENCES: dict[type[JournalEntry], str] = {
         "node{node} has a damaged copy of rank {rank}'s snapshot of step {step}. "
         "The copy is not used"
     ),
+    SnapshotRequestedEntry: "A snapshot is taken after this step, because {reason}",
     SnapshotWrittenEntry: "The snapshot of step {step} is saved in {folder}",
     SnapshotNotWrittenEntry: "The snapshot of step {step} cannot be saved in {folder}: {reason}",
     AgentsSilentEntry: (
@@ -320,6 +322,7 @@ class _Panel:
         self._slots: dict[str, str] = {}
         self._replicas: Sequence[int] = range(parallel.replicas)
         self._recent = RecentSteps()
+        self._trained: TrainedNotice | None = None
         self._failure: str | None = None
         self._generation = 0
         self._saved = ""
@@ -344,13 +347,15 @@ class _Panel:
             case PlanEntry():
                 slots = {**self._slots, **entry.slots}
                 self._slots = {place: member for place, member in slots.items() if member}
-                self._generation = entry.generation
+                self._generation, self._trained = entry.generation, None
                 active = {int(place.split()[1]) for place in self._slots}
                 ranked = sorted(range(self._parallel.most_replicas), key=lambda n: n not in active)
                 self._replicas = sorted(ranked[: entry.full_replicas or None])
                 self._decision = f"{entry.action}: {entry.reason}"
                 self._snapshot_copies, self._snapshot_interval = entry.snapshot_copies or None, 1.0
                 self._guests = entry.guests or ()
+            case TrainedNotice() if entry.generation == self._generation:
+                self._trained = entry
             case UpdateAppliedEntry():
                 self._steps = entry.settings.get("train.steps", self._steps)
             case SnapshotIntervalEntry():
@@ -370,7 +375,7 @@ class _Panel:
             case LauncherNotice():
                 self._decision = entry.says
             case FinishEntry():
-                self._decision = entry.outcome
+                self._decision, self._trained = entry.outcome, None
         if (sentence := describe(entry, self._loop)) is not None:
             self._events = (*self._events, sentence.partition("\n")[0])[-RECENT_EVENTS:]
 
@@ -381,7 +386,8 @@ class _Panel:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Render the job's live panel at the width of the terminal."""
         columns = options.max_width - MARGIN_COLUMNS
-        progress = self._recent.progress(self._steps)
+        committed = self._recent.progress(self._steps)
+        progress = committed.up_to(self._trained) if committed else None
         labeled_values = (
             *progress_rows(progress, self._loop).items(),
             ("generation", str(self._generation)),

@@ -82,7 +82,7 @@ def why_snapshots_are_rare(cause: str | None, *, has_buddy: bool = False) -> str
     if cause == "memory":
         return "because host memory is short"
     if cause == "overhead":
-        return "because of megatron.max_snapshot_overhead"
+        return "to save time, see megatron.max_snapshot_overhead"
     return f"because {'the network' if has_buddy else 'copying'} cannot keep up"
 
 

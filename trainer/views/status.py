@@ -20,6 +20,7 @@ from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
+from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
@@ -137,7 +138,8 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
     output, shown = console(), ""
     with Live(console=output, auto_refresh=False) as live:
         while True:
-            stats = line_of(status.progress) or (f"step {status.step}" if status.step >= 0 else "")
+            step, progress = _newest(status)
+            stats = line_of(progress) or (f"step {step}" if step >= 0 else "")
             why = "" if status.condition is Condition.STEPPING else status.reason
             line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", stats, why)))
             if output.is_interactive:
@@ -149,6 +151,12 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
                 return
             time.sleep(WATCH_SECONDS)
             status = read()
+
+
+def _newest(status: JobStatus) -> tuple[int, Progress | None]:
+    """Return the newest step, committed or not, and the progress up to it."""
+    trained, progress = status.trained, status.progress
+    return trained.step if trained else status.step, progress.up_to(trained) if progress else None
 
 
 def render(status: JobStatus) -> Table:
@@ -176,8 +184,13 @@ def _rows(status: JobStatus, now: float) -> Iterator[tuple[str, str]]:
         yield "leader", f"{status.leader or 'none'}{others}"
     if status.last_commit_at is not None:
         ago = duration(max(0.0, now - status.last_commit_at))
-        stats = {"step": str(status.step)} | progress_rows(status.progress, status.loop)
-        stats["step"] += f" (from 0), committed {ago} ago, generation {status.generation}"
+        step, progress = _newest(status)
+        stats = {"step": str(step)} | progress_rows(progress, status.loop)
+        when = f"committed {ago} ago"
+        if status.trained is not None:
+            when = f"trained {duration(max(0.0, now - status.trained.at))} ago"
+            stats["committed"] = f"step {status.step}, which ended {ago} ago"
+        stats["step"] += f" (from 0), {when}, generation {status.generation}"
         yield from (stats | delays_of(status.progress, status.slowest_nodes)).items()
     if status.update_problem:
         yield "last update", status.update_problem

@@ -82,6 +82,8 @@ def compare(
 def _launchers() -> dict[str, Launcher]:
     # A rank that waits for the spare's warm-up must not count as hung.
     patient = [f"health.progress_{it}_seconds={LIMIT_SECONDS}" for it in ("floor", "initial")]
+    # These tiny steps stand for long ones, and by default would get fewer snapshots than saves.
+    patient.append("megatron.max_snapshot_overhead=null")
     restart = [*patient, "megatron.recovery=restart"]
     named = {
         WARM_SPARE: launchers.everstep(settings=[*patient, "megatron.warm_up=script"], spares=1),

@@ -4,7 +4,8 @@ Normally the script ends the job. To end sooner, the job has its ranks save and 
 are gone, as before a halt, they are restarted only to save the in-memory snapshot as a checkpoint.
 If the failure policy gives up on these ranks, or there are too few GPUs for them, the agents
 write the snapshot to disk. If the end has a deadline, the agents write the snapshot first, because
-new ranks may take too long to start. After SIGTERM, it does not even wait for the running ranks.
+new ranks may take too long to start. After SIGTERM, it does not even wait for the running ranks
+to save, but at most for their next snapshot (`snapshot_requests`).
 
 While the snapshot is the only copy of committed steps, no deadline ends the job. It holds the
 snapshot, and tries to write it for checkpoint.timeout_seconds.
@@ -23,6 +24,7 @@ from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import State
 from everstep.elastic.protocol.attempts import Response
@@ -40,10 +42,15 @@ class MegatronEnding:
     """The shutdown of a job on Megatron's loop that is stopped, halted or done with its script."""
 
     def __init__(
-        self, job: Job, states: MegatronStates, policy: FailurePolicy, checkpoints: CheckpointConfig
+        self,
+        job: Job,
+        states: MegatronStates,
+        policy: FailurePolicy,
+        requests: SnapshotRequests,
+        checkpoints: CheckpointConfig,
     ) -> None:
         self._job, self._saves, self._states = job, job.saves, states
-        self._policy, self._checkpoints = policy, checkpoints
+        self._policy, self._requests, self._checkpoints = policy, requests, checkpoints
         self._ended: tuple[ScriptEnded, float] | None = None
         """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
@@ -134,6 +141,8 @@ class MegatronEnding:
         if now >= ending.deadline + extra_seconds:
             return self.finish(None, "saving took too long")
         is_urgent = ending.is_urgent and not plan.snapshots.saves_first
+        if is_urgent and (waits := self._requests.wait_before_stop(ending.reason, now)) is not None:
+            return waits + self.store(now)
         hurries = self._cannot_save or (is_exposed and (is_urgent or self._is_short_of_time(now)))
         if hurries and not job.stops_at_once:
             return self.store(now) + job.announce(ending.reason, True, now)

@@ -10,6 +10,7 @@ This loop adds the following to the phases that every `Job` has:
 - **Healthy ranks keep their processes** if they can (`in_place`), and spares warm up (`warm_ups`).
 - **With too few GPUs**, the job writes its snapshot to disk and waits for more (`shortage`).
 - **Nodes that are told to stop** get no more ranks, and may force a save (`terminations`).
+- **Steps between two snapshots** get one early if they are in danger (`snapshot_requests`).
 - **A replica that lost a GPU** may continue at a reduced TP degree without optimizer state, as a
   *guest*. Its speed is measured (`guest_calibration`). There are no guests when the ranks restart
   only to save a checkpoint, or to rerun a step on other GPUs.
@@ -52,6 +53,7 @@ from everstep.elastic.controller.megatron.retries import Retries
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.shortage import Shortage
+from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
@@ -81,6 +83,8 @@ from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, PlanE
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
+    DeviceNotice,
+    Failed,
     GuestsRefused,
     InPlaceFailed,
     PhaseDone,
@@ -95,6 +99,7 @@ from everstep.elastic.protocol.messages import (
     SnapshotInterval,
     SnapshotWritten,
     StepDone,
+    StepTrained,
     WarmedUp,
     WorkerStatus,
 )
@@ -128,9 +133,10 @@ class MegatronJob(Job):
         self.errors = policy.evidence
         self._checks = RecoveryChecks(self, inputs.shape.workers)
         self._states = MegatronStates(self, saves, checkpoints, self._checks)
-        self._end = MegatronEnding(self, self._states, policy, checkpoints)
+        self._requests = SnapshotRequests(self)
+        self._end = MegatronEnding(self, self._states, policy, self._requests, checkpoints)
         self._search = SnapshotSearch(self, self._states, saves)
-        self._terminations = Terminations(self, self._states)
+        self._terminations = Terminations(self, self._states, self._requests)
         self._replacements = Replacements(self)
         self._restrictions = Restrictions(self)
         self._retries = Retries(self, policy, self._states)
@@ -210,6 +216,9 @@ class MegatronJob(Job):
                 self._kept.record(note)
             case WarmedUp():
                 return self._warm_ups.record(note)
+            case StepTrained() if is_current:
+                self._requests.record_step(note)
+                self._checks.record_step(note)
             case SnapshotInterval():
                 return self._states.record_interval(note)
             case SnapshotDamaged(node, snapshot, rank):
@@ -258,6 +267,12 @@ class MegatronJob(Job):
         """Restart the ranks over a finding that has its own remedy, and is no failed attempt."""
         self._restart_for = self._restart_for or finding
         self.errors.add(Error(ErrorKind.HANDLED, finding, now))
+
+    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
+        """Record a failure, or a warning about a GPU that may be about to fail."""
+        if isinstance(failed, DeviceNotice):
+            self._requests.record_warning(failed.failure.device)
+        return super().record_failure(failed)
 
     def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
         """Record an error of NCCL or gloo."""
@@ -350,6 +365,7 @@ class MegatronJob(Job):
             if status.finalized is not None:
                 result += self.saves.record(status.finalized, now)
             for note in (
+                status.trained,
                 status.checked,
                 status.script,
                 status.in_place_failed,
@@ -596,6 +612,7 @@ class MegatronJob(Job):
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
         plan = self._in_place.hand_to(self._rollbacks.hand_to(plan))
+        plan = self._with_snapshot_figures(plan, now)
         self._results.carry_over(plan)
         result = self.policy.store()
         result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
@@ -604,10 +621,21 @@ class MegatronJob(Job):
         self._pauses.record_plan(plan.generation, now)
         self._warm_ups.record_plan(plan)
         self._shortage.record_plan()
+        self._requests.record_plan()
         self._states.committed_before = committed
         self._restart_for = self._states.rollback = None
         self._replacements = Replacements(self)
         return result
+
+    def _with_snapshot_figures(self, plan: Plan, now: float) -> Plan:
+        """Add the failure rate that spaces out snapshots, and say what their spacing has cost."""
+        assert plan.snapshots is not None
+        between_failures = round(self.saves.between_failures(now), 1)
+        snapshots = structs.replace(plan.snapshots, between_failures=between_failures)
+        reason = plan.reason
+        if self.commits.trained >= plan.resume_step:
+            reason += f"; training had got past step {self.commits.trained}"
+        return structs.replace(plan, snapshots=snapshots, reason=reason)
 
     def await_adoption(self, involved: Iterable[Member]) -> None:
         """Begin waiting for the ranks to start, and watch for deadlocks at once."""
@@ -628,8 +656,13 @@ class MegatronJob(Job):
     # Changes while the job trains.
 
     def running_checks(self) -> Sequence[Check]:
-        """Return the checks of requests, of the guests' speed, of waiting GPUs and of spares."""
-        checks = self._calibration.calibrate, self._pauses.reconsider, self._warm_ups.order
+        """Return the checks of requests, of the guests' speed, of idle GPUs and of warnings."""
+        checks = (
+            self._calibration.calibrate,
+            self._pauses.reconsider,
+            self._warm_ups.order,
+            self._requests.check,
+        )
         return checks if self._results.awaits_rerun else (self._rollbacks.stop_for_request, *checks)
 
     def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
@@ -700,7 +733,7 @@ class MegatronJob(Job):
     # The end.
 
     def save_before_drain(self, now: float) -> list[Effect]:
-        """Stop the ranks at once, so that the agents can write the snapshot."""
+        """Stop the ranks, so that the agents can write the snapshot."""
         return self._terminations.check(now)
 
     def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:

@@ -1,10 +1,13 @@
 """Has the first recovery of each kind repeat a step whose result is known. This module is pure.
 
 A snapshot is committed late, so after a failure the agents usually hold the states before and after
-an uncommitted step, and its result. The plan then loads the earlier state. A kind of recovery that
-gives another result is not used until the job's next start, and the next safer kind repeats the
-same step. A recovery in place is checked with each layout, and once more when a warm spare joins.
-Before the job gives up its snapshots, it checks a second step, whose result the ranks report.
+an uncommitted step, and its result. The plan then loads the earlier state. Between two snapshots,
+the first rank reports the result of the step after the committed one instead.
+
+A kind of recovery that gives another result is not used until the job's next start, and the next
+safer kind repeats the same step. A recovery in place is checked with each layout, and once more
+when a warm spare joins. Before the job gives up its snapshots, it checks a second step, whose
+result the ranks report.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from everstep.elastic.planning.megatron.planner import State, newest_state
 from everstep.elastic.planning.megatron.repeated_steps import has_room_to_repeat, repeating
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
-from everstep.elastic.protocol.messages import RecoveryChecked
+from everstep.elastic.protocol.messages import RecoveryChecked, StepTrained
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import (
     Check,
@@ -47,6 +50,7 @@ class RecoveryChecks:
         self._reported_in = self._stopped_in = 0
         self._second_step: Check | None = None
         """The check that the ranks of generation `_stopped_in` have asked for."""
+        self._trained: StepTrained | None = None
 
     def why_not(self, kind: RecoveryKind) -> str:
         """Return why the job may not use this kind of recovery, or "" if it may."""
@@ -89,6 +93,10 @@ class RecoveryChecks:
             )
             for it in checked.verdicts
         ]
+
+    def record_step(self, trained: StepTrained) -> None:
+        """Record the latest plan's report of a step between two snapshots."""
+        self._trained = trained
 
     def follow_command(self, command: Update | None) -> None:
         """Check every kind again once `everstep update` has changed the script or its flags."""
@@ -254,13 +262,17 @@ class RecoveryChecks:
         return _of(plan).command == self._command and (layout is None or layout in verified)
 
     def _results_of(self, plan: Plan) -> Iterable[StepResult]:
-        return (
+        results = [
             result
             for node in self._job.quiescence.snapshots.values()
             for held in node
             for result in held.results
-            if held.snapshot.generation == plan.generation and math.isfinite(result.grad_norm)
-        )
+            if held.snapshot.generation == plan.generation
+        ]
+        trained = self._trained
+        if trained and trained.generation == plan.generation and trained.first_result:
+            results.append(trained.first_result)
+        return (result for result in results if math.isfinite(result.grad_norm))
 
 
 def _of(plan: Plan) -> SnapshotPlan:

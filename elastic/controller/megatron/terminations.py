@@ -2,7 +2,8 @@
 
 A node drains when its agent gets SIGTERM, and nobody says how much time is left: a spot instance
 may have 30 seconds. If the job needs the GPUs of the draining nodes, or they hold every copy of
-some shard, the ranks stop at once and the agents write the snapshot to disk.
+some shard, the ranks stop and the agents write the snapshot to disk. Ranks that are between two
+snapshots first take another, if there is time (`snapshot_requests`).
 
 An agent that is about to exit relies on the leader only while `LeaderAlive` keeps arriving, and
 otherwise saves on its own (`elastic.agent.snapshot_keeper`).
@@ -16,6 +17,7 @@ from collections.abc import Collection
 
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.planner import Restart, State, newest_state, plan_restart
@@ -41,8 +43,8 @@ def without_nodes(situation: Situation, nodes: Collection[int]) -> Situation:
 class Terminations:
     """The draining nodes of `job`, and what their exit would cost."""
 
-    def __init__(self, job: Job, states: MegatronStates) -> None:
-        self._job, self._states = job, states
+    def __init__(self, job: Job, states: MegatronStates, requests: SnapshotRequests) -> None:
+        self._job, self._states, self._requests = job, states, requests
         self._judged: object = None
         self._is_critical = False
         self._stopped_plan = 0
@@ -84,10 +86,16 @@ class Terminations:
         if self._judged != (known := (plan.generation, job.members.changes)):
             self._judged, self._is_critical = known, self._needs_them(plan, now)
         if self._is_critical and self._stopped_plan != plan.generation and not self._is_ending():
+            if (waits := self._requests.wait_before_stop(self.reason, now)) is not None:
+                return waits + self._reassure_agents(plan, now)
             self._stopped_plan = plan.generation
             # Ranks without snapshots save a checkpoint when they pause.
             if not (job.stops_at_once if states.takes_snapshots else job.is_announced):
                 return job.announce(self.reason, states.takes_snapshots, now)
+        return self._reassure_agents(plan, now)
+
+    def _reassure_agents(self, plan: Plan, now: float) -> list[Effect]:
+        job = self._job
         if now < self._alive_at + ALIVE_SECONDS:
             return []
         self._alive_at = now

@@ -135,7 +135,18 @@ class SnapshotIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsh
     """The average number of steps between two snapshots."""
     cause: str = "copying"
     """Why the interval is above 1: `copying` cannot keep up, host `memory` is short, or
-    megatron.max_snapshot_overhead bounds the `overhead`."""
+    megatron.max_snapshot_overhead bounds the `overhead`, as its default `auto` does too."""
+
+
+class SnapshotRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_requested"):
+    """The ranks were asked for a snapshot before the next one was due."""
+
+    generation: int
+    """The recovery generation of the ranks."""
+    step: int
+    """The last step that they were known to have finished."""
+    reason: str
+    """What puts the steps since the last snapshot at risk."""
 
 
 class SnapshotCostEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_cost"):

@@ -17,3 +17,13 @@ class FilesWaitNotice(JournalEntry, frozen=True, kw_only=True, tag="files_wait")
     """The error that prevents writing the run's files."""
     lines: int
     """The number of buffered lines."""
+
+
+class TrainedNotice(JournalEntry, frozen=True, kw_only=True, tag="trained"):
+    """A step between two snapshots ended at the time `at`. The fields are as in steps.jsonl."""
+
+    generation: int
+    step: int
+    loss: float | None
+    grad_norm: float | None
+    learning_rate: float | None

@@ -49,6 +49,7 @@ from everstep.elastic.protocol.messages.commands import (
     RemoveOld,
     SaveRequested,
     ScaleState,
+    SnapshotRequested,
     Stop,
     WarmSpares,
     WholePlan,
@@ -91,6 +92,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     SnapshotInterval,
     StepDone,
     StepMetrics,
+    StepTrained,
     UserCodeSlow,
     WarmedUp,
     WorkerHeartbeat,
@@ -164,9 +166,11 @@ __all__ = [
     "SignsDropped",
     "SnapshotDamaged",
     "SnapshotInterval",
+    "SnapshotRequested",
     "SnapshotWritten",
     "StepDone",
     "StepMetrics",
+    "StepTrained",
     "Stop",
     "StopRequested",
     "StoreMessage",
@@ -180,7 +184,7 @@ __all__ = [
     "WriteSnapshot",
 ]
 
-PROTOCOL = 6
+PROTOCOL = 7
 """The protocol version. It rises with each release whose processes cannot work with those of the
 previous release, for example because of a new message type or a change in the data that workers
 exchange (`elastic.launch.upgrade`)."""
@@ -207,6 +211,7 @@ AgentMessage = (
     | Adopt
     | PlanChange
     | SaveRequested
+    | SnapshotRequested
     | Finalize
     | Stop
     | FaultFiredNotice
@@ -225,6 +230,7 @@ Order = (
     | Leave
     | LeaderAlive
     | SaveRequested
+    | SnapshotRequested
     | Finalize
     | RemoveOld
     | WriteSnapshot

@@ -24,6 +24,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     ScriptReport,
     ShardWritten,
     StepDone,
+    StepTrained,
     UserCodeSlow,
 )
 from everstep.elastic.protocol.profiles import ProfileProgress
@@ -246,6 +247,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     memory: MemoryReading | None = None
     """On Megatron's loop, the latest reading of the worker's GPU, if it is the node's fullest."""
     in_place_failed: InPlaceFailed | None = None
+    trained: StepTrained | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

@@ -115,6 +115,17 @@ class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like
     that takes over reads it."""
 
 
+class SnapshotRequested(msgspec.Struct, frozen=True, tag="SnapshotRequested", array_like=True):
+    """The order that the ranks of plan `generation` take a snapshot when their step ends.
+
+    An agent that must exit also gives it to its own ranks. Key ``commands/snapshot``.
+    """
+
+    generation: int
+    is_urgent: bool = False
+    """Whether the ranks are about to be stopped, and so commit each step before they go on."""
+
+
 class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):
     """The order to write the manifest of a checkpoint whose shards are all written.
 

@@ -217,6 +217,25 @@ class StepDone(msgspec.Struct, frozen=True, tag="StepDone", array_like=True):
         return plan.guest_of(self.replica) is not None
 
 
+class StepTrained(msgspec.Struct, frozen=True, tag="StepTrained", array_like=True):
+    """A report that the ranks have finished `step`, which a failure may still undo.
+
+    The first rank of Megatron's loop sends it at the end of the next step, unless every step gets a
+    snapshot. `StepDone` follows once a snapshot or checkpoint has committed the step.
+    """
+
+    generation: int
+    member: Member
+    step: int
+    step_metrics: StepMetrics
+    started_at: float
+    at: float
+    committed_at: float | None = None
+    """The time at which the newest committed step ended, if these ranks have reported one."""
+    first_result: StepResult | None = None
+    """The result of the step after the committed one, with which a recovery can be checked."""
+
+
 class UserCodeSlow(msgspec.Struct, frozen=True, tag="UserCodeSlow", array_like=True):
     """A report that a worker has been waiting for data or running a callback for `seconds`.
 
@@ -374,6 +393,7 @@ ScriptReport = (
     | ScriptEnded
     | ScriptRaised
     | SnapshotInterval
+    | StepTrained
     | GuestsRefused
     | UpdateChecked
     | RankStarted

@@ -33,6 +33,7 @@ from everstep.elastic.protocol.messages import (
     HealRequested,
     NewFault,
     Ready,
+    SnapshotRequested,
     Stop,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -125,7 +126,7 @@ class Worker:
             message = self._link.receive()
             if isinstance(message, Stop):
                 return False
-            if not isinstance(message, NewFault | HealRequested):
+            if not isinstance(message, NewFault | HealRequested | SnapshotRequested):
                 self.handle(message)
         return True
 

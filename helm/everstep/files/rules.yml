@@ -39,19 +39,21 @@ groups:
   - record: everstep:goodput:ratio_rate5m
     expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
       }[5m]))\n  / (clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[5m]))\
-      \ + (time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > 60)\n\
-      \    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[5m])), 300) > 0)"
+      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
+      \ > 60)\n    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[5m])), 300)\
+      \ > 0)"
   - record: everstep:goodput:ratio_rate1h
     expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
       }[1h]))\n  / (clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1h]))\
-      \ + (time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > 60)\n\
-      \    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1h])), 3600) > 0)"
+      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
+      \ > 60)\n    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1h])), 3600)\
+      \ > 0)"
   - record: everstep:goodput:ratio_rate1d
     expr: "sum by (cluster, namespace, job) (increase(everstep:state_seconds_total{state=\"productive\"\
       }[1d]))\n  / (clamp_max(sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1d]))\
-      \ + (time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > 60)\n\
-      \    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1d])), 86400) >\
-      \ 0)"
+      \ + (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
+      \ > 60)\n    or sum by (cluster, namespace, job) (increase(everstep:state_seconds_total[1d])), 86400)\
+      \ > 0)"
   - record: everstep:mttr_seconds:1d
     expr: sum by (cluster, namespace, job) (increase(everstep:recovery_seconds_sum{kind!="return"}[1d]))
       / (sum by (cluster, namespace, job) (increase(everstep:recovery_seconds_count{kind!="return"}[1d]))
@@ -73,10 +75,11 @@ groups:
       description: The job cannot continue by itself. Run `everstep status` to see the reason.
       runbook_url: docs/runbook.md#everstephalted
   - alert: EverstepNotStepping
-    expr: "time() - max by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) > clamp_min(10\
-      \ * max by (cluster, namespace, job) (everstep_usual_step_seconds{}), 300)\n  unless time() - max\
-      \ by (cluster, namespace, job) (everstep_last_commit_timestamp_seconds{}) < 10 * max by (cluster,\
-      \ namespace, job) (everstep_usual_step_seconds{}) * max by (cluster, namespace, job) (everstep_snapshot_interval_steps{})\n\
+    expr: "time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
+      \ > clamp_min(10 * max by (cluster, namespace, job) (everstep_usual_step_seconds{}), 300)\n  unless\
+      \ (time() - max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{} or everstep_last_commit_timestamp_seconds{})\
+      \ < 10 * max by (cluster, namespace, job) (everstep_usual_step_seconds{}) * max by (cluster, namespace,\
+      \ job) (everstep_snapshot_interval_steps{})\n    unless max by (cluster, namespace, job) (everstep_trained_timestamp_seconds{}))\n\
       \  unless (max by (cluster, namespace, job) (last_over_time(everstep_phase{phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
       }) == 1)\n  unless max by (cluster, namespace, job) (everstep_phase{phase=~\"starting\"}) == 1"

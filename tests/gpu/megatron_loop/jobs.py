@@ -27,6 +27,8 @@ SETTINGS = (
     "health.lease_seconds=30",
     "health.leader_lease_seconds=30",
 )
+EVERY_STEP = "megatron.max_snapshot_overhead=null"
+"""The setting for tests that need prompt commits after a plan's first 20 steps."""
 TINY = (SMALL, TUNED, LOCAL_LAYERS, "--num-layers 1 --global-batch-size 4 --eval-iters 0")
 """The flags for tests of the control plane, to which the model does not matter."""
 

@@ -15,7 +15,7 @@ import pytest
 
 from everstep.trainer.data.token_file import write_index
 from tests.emulator.build import ROOT
-from tests.gpu.megatron_loop.jobs import check_same_bits, run_job
+from tests.gpu.megatron_loop.jobs import EVERY_STEP, check_same_bits, run_job
 from tests.gpu.megatron_loop.test_any_version import installed
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
@@ -28,7 +28,7 @@ FLAGS = f"""{SMALL} {TUNED} --num-layers 1 --micro-batch-size 8 --global-batch-s
 --seed {SEED} --train-iters 38 --tokenizer-type NullTokenizer --vocab-size 256 --split 1,0,0
 --data-path ../text --data-cache-path indexes --eval-iters 0 --eval-interval 1000"""
 SAVES = "--save saved --load saved --save-interval 20"
-ROLLBACK = "rerun.on_correct_result=rollback", "spike.window=16"
+ROLLBACK = "rerun.on_correct_result=rollback", "spike.window=16", EVERY_STEP
 GARBAGE = range(31, 34)
 NAN_ON_GARBAGE = f"""
 import runpy

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from tests.gpu.megatron_loop import test_packed_sequences as packed
-from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import EVERY_STEP, check_in_place, check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 FLAGS = SMALL, TUNED, LOCAL_LAYERS
@@ -167,7 +167,7 @@ def test_a_slow_gpu_is_told_from_its_tensor_parallel_neighbour_and_replaced(stoc
     flags = *FLAGS, "--tensor-model-parallel-size 2 --train-iters 28 --eval-interval 100"
     flags += ("--global-batch-size 4",)
     faults = [kill(10, "forward", slot=1, kind="slow", args={"factor": 5})]
-    settings = ["health.straggler_seconds=0.1", "health.report_seconds=0.2"]
+    settings = ["health.straggler_seconds=0.1", "health.report_seconds=0.2", EVERY_STEP]
     job = run_job(tmp_path, *flags, gpus=3, spares=1, faults=faults, settings=settings)
 
     assert {each["device"] for each in job.entries("straggler")} == {"node0/1"}
@@ -272,7 +272,7 @@ def check_named_in_turn(folder, flags, places, **options):
         for step, place in zip(starts, places, strict=True)
     ]
     length = f"--train-iters {starts.stop + 1} --eval-iters 0 --global-batch-size 4"
-    settings = ["health.straggler_seconds=null", "health.report_seconds=0.2"]
+    settings = ["health.straggler_seconds=null", "health.report_seconds=0.2", EVERY_STEP]
     options["patches"] = [slow_down_exactly]
     job = run_job(folder, *flags, length, faults=faults, settings=settings, **options)
 

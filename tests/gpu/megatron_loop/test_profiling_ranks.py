@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.jobs.test_profile import call
 from tests.e2e.jobs.traces import check_traces
 from tests.e2e.torchrun.jobs import Job, until
-from tests.gpu.megatron_loop.jobs import run_job
+from tests.gpu.megatron_loop.jobs import EVERY_STEP, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 pytestmark = pytest.mark.chaos
@@ -64,7 +64,9 @@ def test_ranks_are_profiled_without_a_restart_and_a_gpu_is_returned(stock, tmp_p
     # The job gets this thread, as the fork server ends with the thread that started it.
     with ThreadPoolExecutor(1) as thread:
         using = thread.submit(use)
-        job = run_job(tmp_path, *FLAGS, settings=SETTINGS, patches=[with_slow_exports])
+        job = run_job(
+            tmp_path, *FLAGS, settings=[*SETTINGS, EVERY_STEP], patches=[with_slow_exports]
+        )
     steps = using.result()
 
     assert [each["fault"] for each in job.entries("failure")] == [10_001]

@@ -1,13 +1,20 @@
-"""The status that `everstep status` reads from the store while user code blocks the job."""
+"""The status that `everstep status` reads from the store, between two commits."""
 
 import asyncio
 
-from builders import step_done
+from builders import STEP_METRICS, step_done
 from stage import running
 
 from everstep.elastic.launch.stored_status import stored_status
 from everstep.elastic.protocol.keys import encode, key_of, leader_key
-from everstep.elastic.protocol.messages import Adopt, NodeProgress, UserCodeSlow
+from everstep.elastic.protocol.messages import (
+    Adopt,
+    NodeProgress,
+    RecoveryPhase,
+    StepTrained,
+    UserCodeSlow,
+    WorkerStatus,
+)
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.heartbeat import Activity
 
@@ -34,3 +41,18 @@ def test_a_wait_for_data_is_shown_until_a_step_is_committed_or_its_reports_cease
     assert waiting.reason == "node0/0 has been waiting for the data of step 4 for 3 min 20 s"
     assert status(committed_at=300.5, now=301.0).condition != waiting.condition
     assert status(committed_at=100.0, now=400.0).condition != waiting.condition
+
+
+def test_a_job_between_two_snapshots_is_silent_only_if_its_steps_cease():
+    plan = running().plan
+    members = [member for _, member in plan.placement]
+    reports = {members[0]: StepTrained(1, members[0], 90, STEP_METRICS, 199.0, 200.0, 100.0)}
+    statuses = tuple(
+        WorkerStatus(it, 1, tuple(RecoveryPhase), False, 3, 1, trained=reports.get(it))
+        for it in members
+    )
+    messages = Adopt(plan), NodeProgress(0, (step_done(1, members[1], 3, 100.0),), statuses)
+    status = asyncio.run(status_of(messages, 201.0))
+    assert (status.condition, status.trained.step) == ("stepping", 90)
+    assert (status.step, status.last_commit_at) == (3, 100.0)
+    assert asyncio.run(status_of(messages, 300.0)).condition == "silent"

@@ -33,6 +33,7 @@ from everstep.elastic.protocol.messages import (
     Order,
     Quiesce,
     StepDone,
+    StepTrained,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -91,6 +92,8 @@ class MegatronOracle(Oracle):
                         self._reported_step = max(self._reported_step, note.step)
                         self._furthest = max(self._furthest, note.step)
                         self._committed_in[note.generation] = note.step
+                    if isinstance(note, StepTrained):
+                        self._furthest = max(self._furthest, note.step)
                     if isinstance(note, Anomaly) and note.generation == max(self.plans):
                         self.rule_out(note.sound_before)
 

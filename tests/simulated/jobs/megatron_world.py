@@ -96,6 +96,8 @@ class MegatronWorld(World):
     """One run. `memories` are those of all agents so far, by address."""
 
     grids = GRIDS
+    snapshot_interval = 1
+    """The steps between two snapshots, once a plan has committed one."""
 
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self._rng = rng = Random(f"{seed} megatron")

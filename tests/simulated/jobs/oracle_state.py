@@ -97,7 +97,7 @@ class OracleState:
         self._processes[member] = worker
 
     def lost(self, member: Member, heals_at: int | None) -> None:
-        """The device of `member` is lost, for its agent's life or until a step is committed."""
+        """The device of `member` is lost, for its agent's life or until a step is reported."""
         self._lost_devices[member.device, member.life] = heals_at
 
     @property

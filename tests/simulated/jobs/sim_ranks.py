@@ -1,4 +1,4 @@
-"""Simulated workers and ranks of Megatron's own loop, around the real `Restarts` and `Commits`.
+"""Simulated workers and ranks of Megatron's loop, with the real `Restarts`, `Pace` and `Commits`.
 
 `SimSupervisor` does what `trainer.megatron_loop.worker.supervisor` does, and `SimRank` what
 `trainer.megatron_loop.rank.steps` does, in virtual time. As with NCCL, a collective has no timeout:
@@ -42,8 +42,10 @@ from everstep.elastic.protocol.messages import (
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
+    SnapshotRequested,
     StepDone,
     StepMetrics,
+    StepTrained,
     WarmSpares,
     WorkerMessage,
 )
@@ -54,6 +56,7 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.snapshots.commits import Commits
 from everstep.elastic.snapshots.held_shards import Refused, SlotId
+from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker import restarts
 from everstep.health.hangs import StackSnapshot
 from everstep.health.hangs import Wait as Operation
@@ -143,6 +146,10 @@ class SimSupervisor:
                 self._decide(message)
             case SaveRequested():
                 self.save_request = message
+            case SnapshotRequested() if (
+                self.rank and self.rank.plan.generation == message.generation
+            ):
+                self.rank.requests.append(message)
 
     def hear(self, message: RankMessage, *, is_awaited: bool = True) -> None:
         """A message of its rank."""
@@ -253,7 +260,8 @@ class SimRank:
         self.task = Task(worker.process, self._life())
         self._worker, self._world, self._clock = worker, worker.world, worker.world.clock
         self._group = self._world.collectives(plan)
-        self._commits = Commits()
+        self._commits, self._pace = Commits(), Pace(limit=1.0)
+        self.requests: list[SnapshotRequested] = []
         self._votes, self._is_voting = 0, False
         self._unreported: list[StepDone] = []
         self._saved = self._attempted = -1
@@ -422,8 +430,8 @@ class SimRank:
                 yield from self._leave(pauses=True)
                 self._worker.rank_paused()
                 return
-            self._cast_ballot()
-            self._take_snapshot()
+            self._report_trained(step - 1)
+            yield from self._vote_and_take_snapshot(step)
             world.reached(self._worker, "voted")
         yield from self._count_vote()
         if world.checkpoints.is_on and self._saved < self.state.step:
@@ -492,6 +500,19 @@ class SimRank:
             done = structs.replace(done, is_saved=is_saved and is_own)
             self._worker.hear(done, is_awaited=awaited)
 
+    def _report_trained(self, step: int) -> None:
+        for done in self._unreported if self.number == 0 and self._pace.planned > 1 else ():
+            if done.step == step:
+                rest = (
+                    done.started_at,
+                    done.at,
+                    None,
+                    STEP_METRICS.as_result(self._unreported[0].step),
+                )
+                self._worker.hear(
+                    StepTrained(done.generation, self.member, step, STEP_METRICS, *rest)
+                )
+
     def _save(self) -> Body:
         """All ranks learn whether any has failed to write, and one of those reports it."""
         step, save = self.state.step, self._world.save
@@ -537,6 +558,21 @@ class SimRank:
 
     # Snapshots and votes.
 
+    def _vote_and_take_snapshot(self, step: int) -> Body:
+        pace = self._pace
+        while self.requests:
+            pace.ask(is_urgent=self.requests.pop().is_urgent)
+        if self.wants_pause or self._attempted == step:
+            pace.ask()
+        self._cast_ballot(pace.ballot(step, self._clock.now))
+        words = (yield from self._wait(self._votes)) if pace.awaits_vote else ()
+        if pace.is_due(step, words):
+            self._take_snapshot()
+        pace.step_ends(step, has_snapshot := step in self._commits.under_way)
+        if commits_at_once(words):
+            yield from self._commit_what_was_taken() if has_snapshot else self._commit_now()
+            self._cast_ballot()
+
     def _commit_now(self) -> Body:
         yield from self._commit_what_was_taken()
         self._take_snapshot()
@@ -557,8 +593,8 @@ class SimRank:
             raise self._copy_error
         return [step for step in self._commits.under_way if step not in self._on_two_nodes]
 
-    def _cast_ballot(self) -> None:
-        words: list[object] = [*self._incomplete(), *[PAUSE] * self.wants_pause]
+    def _cast_ballot(self, of_pace: Iterable[str] = ()) -> None:
+        words: list[object] = [*of_pace, *self._incomplete(), *[PAUSE] * self.wants_pause]
         self._commits.begin_vote()
         request = self._worker.save_request
         if request is not None and request.generation == self.plan.generation:
@@ -571,7 +607,10 @@ class SimRank:
             return frozenset()
         self._is_voting = False
         words = yield from self._wait(self._votes)
-        if (step := self._commits.count(words)) is not None:
+        step = self._commits.count(words)
+        self._pace.count(words, self.state.step, step)
+        if step is not None:
+            self._pace.adopt(cost=self._world.snapshot_interval, step_seconds=0.5)
             snapshot = SnapshotId(self.plan.generation, step)
             self._world.oracle.commits(snapshot)
             self._requests.put(self._release(snapshot, self._commits.older))

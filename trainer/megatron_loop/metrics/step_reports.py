@@ -1,4 +1,4 @@
-"""Reports committed steps to the controller.
+"""Reports committed steps to the controller, and the progress between two commits.
 
 Only the last rank is certain to have the loss, and only on its GPU. That rank copies a step's
 metrics to the host during the next step, compares them with the loss curve so far, and sends both
@@ -18,7 +18,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from everstep.elastic.protocol.messages import StepDone, StepMetrics
+from everstep.elastic.protocol.messages import StepDone, StepMetrics, StepTrained
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.megatron_loop.adapter import library
@@ -51,6 +51,7 @@ class StepReports:
         """The latest reading that a vote has brought. `spike_since` is of the same step."""
         self.spike_since: int | None = None
         self._announced, self.peak_memory = -1, 0
+        self._committed_at: float | None = None
         self._gauge = MemoryGauge(assignment.plan.generation)
         self._valid_loss: Tensor | None = None
         self._valid_seconds = self.save_seconds = 0.0
@@ -205,9 +206,24 @@ class StepReports:
                 done = replace(waiting.result(), step_metrics=metrics, awaited=awaited)
                 is_own = (step, done.generation) == (committed, self._assignment.plan.generation)
                 done = replace(done, is_saved=is_saved and is_own)
-                (self._link.send if awaited else self._link.send_later)(done)
                 reported.append((done, reading))
+        for done, _ in reported:
+            # The last report takes the others along.
+            is_last = done is reported[-1][0]
+            (self._link.send if awaited and is_last else self._link.send_later)(done)
+            self._committed_at = done.at
         return reported
+
+    def report_trained(self) -> None:
+        """Report the newest step that all ranks have vouched for, unless it is committed."""
+        if (step := max(self._received, default=-1)) in self._waiting:
+            done, (metrics, _) = self._waiting[step].result(), self._received[step]
+            times = done.started_at, done.at, self._committed_at
+            first = min(self._received)
+            result = self._received[first][0].as_result(first)
+            self._link.send(
+                StepTrained(done.generation, done.member, step, metrics, *times, result)
+            )
 
 
 def readings_in(news: bytes) -> list[Reading]:

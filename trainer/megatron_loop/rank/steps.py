@@ -26,6 +26,7 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveRequested,
     ScriptEnded,
+    SnapshotRequested,
 )
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
@@ -150,6 +151,8 @@ class Steps:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         if isinstance(message, SaveRequested):
             self._save_request = message
+        elif isinstance(message, SnapshotRequested):
+            self._schedule.receive(message)
         elif isinstance(message, Quiesce):
             self._wants_pause = True
 
@@ -339,8 +342,8 @@ class Steps:
         """Finish a step, and return whether training must exit early.
 
         This carries out what the ranks agreed on in their previous vote: to commit a snapshot, save
-        a checkpoint, pause or exit. If training continues, it starts the next vote and takes an
-        in-memory snapshot.
+        a checkpoint, pause or exit. If training continues, it starts the next vote, and takes an
+        in-memory snapshot if one is due.
         """
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
@@ -376,8 +379,14 @@ class Steps:
                 self.commit_pending()
             self.leave(pauses=True)
             raise Paused
-        self._cast_ballot(may_delay=True)
-        self._schedule.take_if_due()
+        if self._schedule.is_spaced and self._assignment.rank == 0:
+            self._reports.report_trained()
+        if self._needs_snapshot(step):
+            self._schedule.ask()
+        if self._schedule.take_if_due(self._cast_ballot(ends_step=True)):
+            self.commit_now()
+            # That has used up the vote which says whether to pause or exit after the next step.
+            self._cast_ballot()
         if self._check.awaits_second_step:
             self.commit_pending()
         self._is_between_steps = True
@@ -385,11 +394,26 @@ class Steps:
 
     # Snapshots and votes.
 
+    def _needs_snapshot(self, step: int) -> bool:
+        """Return whether the job is likely to return to this step, so that it should be stored."""
+        request, rerun = self._save_request, self._assignment.plan.pending_rerun
+        return (
+            # A recovery would rather load a checkpoint than an older snapshot, which takes longer.
+            self._saves.newest == step
+            # The plan after a pause may repeat the last step to check itself.
+            or self._wants_pause
+            # The agents write the snapshot if the last checkpoint takes too long.
+            or (request is not None and request.last)
+            # A suspect step may be run once more, be skipped, or halt the job.
+            or (rerun is not None and rerun.step - 1 <= step <= rerun.step)
+        )
+
     def commit_now(self) -> None:
-        """Take a snapshot, and wait until it is complete on all ranks. All ranks must call this."""
+        """Wait until all ranks have a snapshot of the newest step. All ranks must call this."""
         self.commit_pending()
-        self._schedule.take()
-        self.commit_pending()
+        if self._schedule.newest < self._done:
+            self._schedule.take()
+            self.commit_pending()
 
     def commit_pending(self) -> None:
         """Wait until all ranks have completed their pending in-memory snapshots.
@@ -449,8 +473,8 @@ class Steps:
             self._reruns.carry_out(*suspect)
         self._reports.receive(news)
 
-    def _cast_ballot(self, *, may_delay: bool = False) -> None:
-        words, request = self._schedule.ballot(may_delay=may_delay), self._save_request
+    def _cast_ballot(self, *, ends_step: bool = False) -> Future[Result]:
+        words, request = self._schedule.ballot(ends_step=ends_step), self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
         words += [PAUSE] * self._wants_pause
@@ -462,6 +486,7 @@ class Steps:
             self._reports.news(),
             self._reports.peak_memory,
         )
+        return self._vote
 
     def _count_vote(self) -> frozenset[str]:
         if self._vote is None:
@@ -531,10 +556,7 @@ class Steps:
         if self._saves.unfinalized:
             self._finalize()
         # The agents can write this step's snapshot if the ranks give up, or are stopped.
-        if self._schedule.newest < self._done:
-            self.commit_now()
-        else:
-            self.commit_pending()
+        self.commit_now()
         self._saves.retry(self._done, self._save)
         self._is_retrying = False
 

@@ -47,7 +47,7 @@ def note(node: int, rate: CopyRate, step_seconds: float, every: int) -> str:
         f"Node {node} sent its first snapshot ({rate.size / 1e9:.3g} GB) over "
         f"{interface_of(rate.host) or rate.host} at {rate.size * 8e-9 / rate.seconds:.3g} Gbit/s. "
         f"At that rate and {step_seconds:.3g} s per step, losing a node costs the interrupted step "
-        f"and up to {lost:,} more."
+        f"and up to {lost:,} more. Rarer snapshots add the steps since the last one."
     )
     if rate.seconds <= every * step_seconds:
         return f"everstep: {text}"

@@ -10,21 +10,26 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from statistics import fmean
 
 import torch
 
 from everstep.elastic.snapshots.commits import SLOTS
 from everstep.trainer.megatron_loop.base.host_copies import current_stream
 
+RECENT_SNAPSHOTS = 16
+"""The number of snapshots whose delays are averaged. A long interval adds only one to them."""
+
 
 class SnapshotCost:
-    """The delays since the last call of `collect`. Only the training thread calls the methods."""
+    """The delays of the recent snapshots. Only the training thread calls the methods."""
 
     def __init__(self) -> None:
         self._snapshots = self._steps = 0
         self._step_seconds = 0.0
         self._start_seconds: float | None = None
         self._delays: deque[tuple[float, torch.cuda.Event, torch.cuda.Event]] = deque()
+        self._recent: deque[float] = deque(maxlen=RECENT_SNAPSHOTS)
 
     @property
     def _is_warm(self) -> bool:
@@ -61,12 +66,12 @@ class SnapshotCost:
 
     def collect(self) -> float | None:
         """Return one snapshot's mean delay as a fraction of an undelayed step, if it is known."""
-        count, starts, waits = 0, 0.0, 0.0
+        waits = 0.0
         while self._delays and self._delays[0][-1].query():
             start, began, ended = self._delays.popleft()
-            count += 1
-            starts += start
-            waits += began.elapsed_time(ended) / 1000
+            wait = began.elapsed_time(ended) / 1000
+            waits += wait
+            self._recent.append(start + wait)
         steps, undelayed = self._steps, self._step_seconds - waits
         self._steps, self._step_seconds = 0, 0.0
-        return (starts + waits) / count / (undelayed / steps) if count and undelayed > 0 else None
+        return fmean(self._recent) / (undelayed / steps) if self._recent and undelayed > 0 else None

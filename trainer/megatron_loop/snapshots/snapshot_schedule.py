@@ -7,16 +7,17 @@ result in `count`. `elastic.snapshots.commits` describes how they agree on a com
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from everstep.elastic.protocol.messages import SnapshotInterval
+from everstep.elastic.protocol.messages import SnapshotInterval, SnapshotRequested
 from everstep.elastic.protocol.updates import TRIAL_STEPS
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import SLOTS, Commits
-from everstep.elastic.snapshots.pace import Pace
+from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
@@ -29,12 +30,12 @@ from everstep.trainer.megatron_loop.snapshots.snapshot_cost import SnapshotCost
 from everstep.trainer.megatron_loop.snapshots.snapshot_memory import HostMemoryShort, SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
 from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
-from everstep.trainer.megatron_loop.votes.votes import Votes
+from everstep.trainer.megatron_loop.votes.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 
 NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
-COST = "cost "
-"""The start of the word in which a rank says what a snapshot costs it."""
+COST, STEP_SECONDS = "cost ", "step seconds "
+"""The starts of the words in which ranks say what a snapshot costs, and how long a step takes."""
 
 
 class SnapshotSchedule:
@@ -64,7 +65,9 @@ class SnapshotSchedule:
         """The newest step that was loaded, or of which a snapshot was taken."""
         self._first_to_commit = self.newest + TRIAL_STEPS * bool(assignment.snapshots.trial)
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
-        self._pace = Pace(assignment.config.megatron.max_snapshot_overhead)
+        limit = assignment.config.megatron.max_snapshot_overhead
+        self._pace = Pace(limit, between_failures=assignment.snapshots.between_failures)
+        self._requests: deque[SnapshotRequested] = deque()
         self.cost = SnapshotCost()
         self._note = NetworkNote(assignment)
         self._votes_on_cost = False
@@ -183,18 +186,36 @@ class SnapshotSchedule:
 
     # Steps.
 
-    def take_if_due(self) -> None:
-        """Start the snapshot of a step after which training continues, if it gets one."""
+    @property
+    def is_spaced(self) -> bool:
+        """Whether only some steps get a snapshot, so that the others are committed late."""
+        return self._snapshots is not None and self._snapshots.are_on and self._pace.interval > 1
+
+    def receive(self, request: SnapshotRequested) -> None:
+        """Keep a request for the end of the step. Any thread may call this."""
+        if request.generation == self._assignment.plan.generation:
+            self._requests.append(request)
+
+    def ask(self) -> None:
+        """Vote for a snapshot when this step ends, whether or not one is due."""
+        self._pace.ask()
+
+    def take_if_due(self, vote: Future[Result]) -> bool:
+        """Start the snapshot of a step after which training continues, if it gets one.
+
+        Returns whether all ranks have agreed, in the `vote` after that step, to commit it at once.
+        """
         assert self._snapshots is not None
         if (step := self._done()) < self._first_to_commit:
-            return
-        if self._snapshots.are_on:
-            has_snapshot = self._pace.is_due(step) and self.take()
-            self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
-            has_committed = self._commits.committed is not None
-            self._note.step_ends(self._pace.planned, has_committed=has_committed)
-        else:
+            return False
+        if not self._snapshots.are_on:
             self.take()
+            return False
+        words = vote.result().words if self._pace.awaits_vote else frozenset()
+        has_snapshot = self._pace.is_due(step, words) and self.take()
+        self._votes_on_cost = self._pace.step_ends(step, has_snapshot)
+        self._note.step_ends(self._pace.planned, has_committed=self._commits.committed is not None)
+        return commits_at_once(words)
 
     def take(self) -> bool:
         """Start a snapshot of the newest step, and return False if no buffer is free for it."""
@@ -208,16 +229,20 @@ class SnapshotSchedule:
             self.newest = step
         return slot is not None
 
-    def ballot(self, *, may_delay: bool) -> list[str]:
+    def ballot(self, *, ends_step: bool) -> list[str]:
         """Begin a vote, and return what this rank has to say about snapshots in it.
 
-        Unless it `may_delay` that, the vote commits the newest complete snapshot.
+        Any vote commits the newest complete snapshot. One that `ends_step` may also ask for one.
         """
         assert self._snapshots is not None
         under_way = self._commits.begin_vote()
         words = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
-        if may_delay and self._snapshots.are_on and self._pace.delays_commit(self._done()):
-            words.append(str(self.newest))
+        if ends_step and self._snapshots.are_on:
+            while self._requests:
+                self._pace.ask(is_urgent=self._requests.popleft().is_urgent)
+            words += self._pace.ballot(self._done(), self._assignment.spec.clock.now())
+        if self._votes_on_cost and self._assignment.rank == 0:
+            words.append(f"{STEP_SECONDS}{self._pace.step_seconds}")
         if self._votes_on_cost and (cost := self.cost.collect()) is not None:
             # Two digits leave few different words in the vote, however many ranks there are.
             words.append(f"{COST}{cost:.2g}")
@@ -236,10 +261,11 @@ class SnapshotSchedule:
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
             self._use_slots(SLOTS)
-        if costs := [float(word.removeprefix(COST)) for word in words if word.startswith(COST)]:
-            self._pace.adopt(max(costs))
+        if costs := _numbers_after(COST, words):
+            self._pace.adopt(max(costs), max(_numbers_after(STEP_SECONDS, words)))
         incomplete = [int(word) for word in words if word.isdigit()]
         committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in words)
+        self._pace.count(words, self._done(), committed)
         if self._snapshots.are_on and self._assignment.rank == 0:
             self._report_pace()
         if committed is not None:
@@ -263,6 +289,10 @@ class SnapshotSchedule:
         self._interruption.check()
         spec, generation = self._assignment.spec, self._assignment.plan.generation
         self._link.send(SnapshotInterval(generation, spec.member, self._done(), 1.0, why))
+
+
+def _numbers_after(start: str, words: Collection[str]) -> list[float]:
+    return [float(word.removeprefix(start)) for word in words if word.startswith(start)]
 
 
 def _differ(old: SnapshotInterval, new: SnapshotInterval) -> bool:

@@ -207,6 +207,7 @@ class FailurePolicy:
             tried_update=job.updates.is_on_trial(plan.generation),
             tried_size=is_new_size and not job.has_trained,
             only_saved=plan.snapshots.saves_first,
+            trained=job.commits.trained,
         )
 
     def _circumstances(self, now: float) -> Circumstances:

@@ -53,7 +53,7 @@ def story():
             m.LeaderAlive(),
             m.Leave(0, 0),
         )
-        yield m.WarmSpares(number, WORKERS, 10.0)
+        yield from (m.WarmSpares(number, WORKERS, 10.0), m.SnapshotRequested(number))
         yield CheckUpdate(FIRST, UpdateRequested(str(number)), None)
         yield ProfileRequested(number, number, (0,), 0, 1)
         yield events.WorkerWrote(FIRST, UpdateChecked(str(number)))
@@ -109,7 +109,10 @@ def may_be_carried_out(copy, past):
             return copy == past[last] or UpdateChecked in since
         case m.WriteSnapshot():
             return copy == past[last] or m.SnapshotWritten in since
-    return isinstance(copy, m.RemoveOld | m.WarmSpares | m.FaultFiredNotice | m.HealRequested)
+    return isinstance(
+        copy,
+        m.RemoveOld | m.WarmSpares | m.SnapshotRequested | m.FaultFiredNotice | m.HealRequested,
+    )
 
 
 def test_the_story_has_every_kind_of_order():

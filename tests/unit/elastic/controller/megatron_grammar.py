@@ -17,7 +17,7 @@ from functools import partial
 from signal import SIGKILL, SIGSEGV
 from typing import Any
 
-from builders import stall
+from builders import STEP_METRICS, stall
 from journals import fields_of
 from megatron_stage import MegatronStage, shape_of
 from transcript import Grammar, Impossible, Parser, listed, note_text, settings_of, shared_text
@@ -41,6 +41,8 @@ from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
     ConnectionLost,
+    DeviceNotice,
+    DrainRequested,
     Failed,
     Fence,
     GuestsRefused,
@@ -53,6 +55,8 @@ from everstep.elastic.protocol.messages import (
     ScaleRequested,
     ScaleState,
     ScriptRaised,
+    SnapshotRequested,
+    StepTrained,
     Stop,
     StopRequested,
     WarmedUp,
@@ -67,7 +71,7 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.health.classify import Fenced, ProcessExited, classify
-from everstep.health.events import DeviceId, FaultKind
+from everstep.health.events import DeviceId, FaultKind, Severity
 from everstep.health.hangs import StackSnapshot, Wait
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 
@@ -157,6 +161,14 @@ def _commit(stage: MegatronStage, step: int) -> None:
     stage.handle(Tick())
 
 
+def _train(
+    stage: MegatronStage, step: int, seconds: int = 1, first: StepResult | None = None
+) -> None:
+    """The first rank reports a step without a snapshot, now that the next one has ended."""
+    times = stage.now - 2 * seconds, stage.now - seconds
+    _report(stage, stage.ranks[:1], step, STEP_METRICS, *times, None, first, kind=StepTrained)
+
+
 def _exit(stage: MegatronStage, step: int = -1, *, is_early: bool = False) -> None:
     for rank in range(len(stage.ranks)):
         if not stage.finish:
@@ -214,6 +226,10 @@ def _end_step(stage: MegatronStage, step: int, norm: float) -> None:
     stage.results[SnapshotId(stage.plan.generation, step)] = (_result(step, norm),)
 
 
+def _train_after(stage: MegatronStage, step: int, first: int, norm: float) -> None:
+    _train(stage, step, first=_result(first, norm))
+
+
 def _repeat_step(stage: MegatronStage, step: int, norm: float) -> None:
     check = stage.plan.snapshots.check
     _require(check and check.known and check.known.step == step, "the plan has no such check")
@@ -262,6 +278,15 @@ def _die(
 def _break(stage: MegatronStage, members: Sequence[Member]) -> None:
     for member in members:
         _fail(stage, ProcessExited(*member, -SIGKILL, ""), is_healthy=False)
+
+
+def _warn(stage: MegatronStage, members: Sequence[Member]) -> None:
+    for member in members:
+        sign = Fenced(*member, FaultKind.XID, "an error was corrected")
+        failure = classify(sign, device_healthy=True, now=stage.now)
+        notice = DeviceNotice(replace(failure, severity=Severity.TRANSIENT))
+        stage.report(member.device.node, notice)
+    stage.handle(Tick())
 
 
 def _fence(stage: MegatronStage, members: Sequence[Member]) -> None:
@@ -350,6 +375,9 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "the ranks stop and start": _restart,
     "the spares are warm": _warm_up,
     "step {STEP} is committed": _commit,
+    "step {STEP} is trained": _train,
+    "step {STEP} is trained in {NUMBER} s": _train,
+    "step {STEP} is trained, and step {STEP} had norm {NORM}": _train_after,
     "step {STEP} is saved": MegatronStage.finalize,
     "step {STEP} ends with norm {NORM}": _end_step,
     "step {STEP} is repeated with norm {NORM}": _repeat_step,
@@ -380,6 +408,7 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "the weights differ in step {STEP}, and were equal in step {STEP}": _weights_differ,
     # Agents.
     "{WORKERS} is fenced": _fence,
+    "{WORKERS} has a warning": _warn,
     "{GPU} is repaired": _repair,
     "node{NODE} is gone": MegatronStage.lose_node,
     "node{NODE} returns": MegatronStage.node_returns,
@@ -393,6 +422,9 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     ),
     "the job gets SIGTERM": partial(
         _request, request=StopRequested("SIGTERM", save=True, is_urgent=True)
+    ),
+    "a user drains node{NODE}": lambda stage, node: _request(
+        stage, DrainRequested(node, "repairs")
     ),
     "a user asks for {NUMBER} replicas": lambda stage, replicas: _request(
         stage, ScaleRequested(f"{stage.now:g}", replicas, "a user asked")
@@ -478,6 +510,8 @@ def effect_text(stage: MegatronStage, effect: Effect) -> str | None:
             return f"send the last save, to end as {order.outcome}"
         case Send(SaveRequested() as order):
             return f"send a save after step {order.after}: {order.reason}"
+        case Send(SnapshotRequested(_, is_urgent)):
+            return f"send take a snapshot{', and commit it at once' * is_urgent}"
         case Send(WriteSnapshot(snapshot, writers)):
             nodes = listed(f"node{node}" for node in sorted(set(writers)))
             return f"send write snapshot {snapshot.step} to {nodes}"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from builders import step_done
+from builders import STEP_METRICS, step_done
 from journals import entry_of, typed
 from msgspec.structs import replace
 from rich.console import Console
@@ -19,10 +19,17 @@ from stage import running
 
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.metrics.job_metrics import JobMetrics
+from everstep.elastic.protocol.messages import NodeProgress, StepTrained
 from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.job_stats import Condition, JobStats
+from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import job_status
 from everstep.elastic.run_files.steps import StepAssembler
+from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.run_files.trained import notice_of
+from everstep.health.events import DeviceId
 from everstep.trainer.views.charts import Series, loss_chart
 from everstep.trainer.views.compare import compare_runs
 from everstep.trainer.views.live import describe, view
@@ -169,7 +176,7 @@ def test_the_cost_and_the_age_of_snapshots_are_in_status_and_metrics() -> None:
         {"event": "snapshot_interval", **when, "steps": 4.0, "cause": "overhead"},
         {"event": "snapshot_cost", **when, "generation": 1, "buffers": 2, "overhead": 0.009},
     )
-    assert "every 4 steps (because of megatron.max_snapshot_overhead)" in shown(*entries)
+    assert "every 4 steps (to save time, see megatron.max_snapshot_overhead)" in shown(*entries)
     assert "4 copies of the state in host memory, and 0.90% more time" in shown(*entries)
     metrics = JobMetrics("1")
     for entry in entries:
@@ -178,6 +185,66 @@ def test_the_cost_and_the_age_of_snapshots_are_in_status_and_metrics() -> None:
     age = 1200 - values["everstep_last_commit_timestamp_seconds"]
     names = "buffers", "overhead_ratio", "overhead_limited", "age_seconds"
     assert [values[f"everstep_snapshot_{name}"] for name in names] == [2, 0.009, 1, age]
+
+
+SPACED = [*BEGUN, {"event": "snapshot_interval", "at": 1070.0, "step": FIRST + 3, "steps": 50.0}]
+TRAINED = StepTrained(
+    1, Member(DeviceId(0, 0), 1), FIRST + 30, replace(STEP_METRICS, loss=1.25), 1335.0, 1345.0
+)
+
+
+def test_status_shows_an_uncommitted_step_until_a_recovery_undoes_it() -> None:
+    stats = progress_rows(*SPACED)
+    before = job_status(stats, 1350.0, FIRST + 100)
+    stats.add(notice_of(TRAINED))
+    status = job_status(stats, 1350.0, FIRST + 100)
+    assert status == replace(before, trained=notice_of(TRAINED))
+    Console(file=(text := io.StringIO()), width=250).print(render(status))
+    for part in "50030/50099 (from 0), trained", "1.2500", "step 50002, which ended":
+        assert part in text.getvalue()
+    assert job_status(stats, 1500.0).condition is Condition.SILENT
+    for entry in plan(1400.0, 2, 1), *phases(2, 1401.0, 1402.0, 1403.0):
+        stats.add(typed(entry))
+    assert job_status(stats, 1404.0).trained is None and stats.reached == FIRST + 2
+
+
+def test_an_uncommitted_step_changes_only_its_own_metrics() -> None:
+    metrics, found = JobMetrics("1"), []
+    for entries in map(typed, SPACED), [notice_of(TRAINED)]:
+        for entry in entries:
+            metrics.add(entry)
+        found.append({(s.name, s.value) for it in metrics.collect(1350.0) for s in it.samples})
+    assert dict(found[1] - found[0]) == {
+        "everstep_trained_step": FIRST + 30,
+        "everstep_trained_loss": 1.25,
+        "everstep_trained_timestamp_seconds": 1345.0,
+    }
+
+
+def test_the_panel_shows_an_uncommitted_step() -> None:
+    console = Console(file=(text := io.StringIO()), width=250, force_terminal=True, _environ={})
+    with view(
+        console, "gpt", ParallelConfig(tensor=1, replicas=2), FIRST + 100, "megatron"
+    ) as show:
+        for entry in *map(typed, SPACED), notice_of(TRAINED):
+            show(entry)
+    assert "50030/50099" in text.getvalue()
+
+
+def test_an_uncommitted_step_reaches_readers_but_no_record(tmp_path: Path) -> None:
+    heard: list[Any] = []
+    recorder, reader = Recorder(tmp_path, "gpt", {}, heard.append), RunReader(tmp_path)
+    tail = RunTail(tmp_path, heard.append)
+    recorder.write()
+    recorder.record(1355.0, NodeProgress(0, (TRAINED,)))
+    assert recorder.waiting
+    recorder.write()
+    tail.deliver()
+    assert [*heard, *reader.read(), *reader.read()] == [notice_of(TRAINED)] * 3
+    assert tail.reached == FIRST + 30 and not recorder.waiting
+    assert [path.name for path in tmp_path.iterdir() if path.stat().st_size] == ["trained.json"]
+    (tmp_path / "trained.json").write_text("{")
+    assert not [*RunReader(tmp_path).read()]
 
 
 def test_a_job_that_waits_for_gpus_says_so_and_is_not_silent() -> None:

@@ -28,11 +28,11 @@ def test_a_run_that_goes_on_shows_only_what_is_new(tmp_path: Path) -> None:
     with (tmp_path / "journal.jsonl").open("a") as journal:
         journal.write('{"event": "restart"}\n')
     tail.deliver()
-    assert (seen, tail.committed) == ([("restart", None)], -1)
+    assert (seen, tail.reached) == ([("restart", None)], -1)
     # Two steps are taken back, and one of them is there again.
     steps.write_text(lines(1, 0, 1) + lines(4, 2))
     tail.deliver()
-    assert (seen[1:], tail.committed) == ([("step", 2)], 2)
+    assert (seen[1:], tail.reached) == ([("step", 2)], 2)
 
 
 def test_lines_that_take_the_place_of_others_are_seen_however_many_there_are(

@@ -1,29 +1,50 @@
 """The interval between snapshots, with the commit rule and votes that arrive one step late."""
 
+from itertools import accumulate
+
 import pytest
 
 from everstep.elastic.snapshots.commits import Commits
-from everstep.elastic.snapshots.pace import LONGEST_INTERVAL, Pace
+from everstep.elastic.snapshots.pace import (
+    LONGEST_INTERVAL,
+    SECONDS_AT_RISK,
+    WINDOW_STEPS,
+    Pace,
+    commits_at_once,
+    snapshot_interval,
+)
+
+STEPS = 400
 
 
-def train(pace, cost, copy_steps=1):
-    """Return the steps that got a snapshot, and for each step those that a failure would find."""
-    commits, buffers, taken, held, incomplete, is_measured = Commits(), {}, [], [], [], False
-    commits.most_slots = pace.slots
-    for step in range(400):
-        commits.count(incomplete)
-        if is_measured:
-            pace.adopt(cost)
-        incomplete = [it for it in commits.begin_vote() if step < it + copy_steps]
-        incomplete += taken[-1:] * pace.delays_commit(step)
-        slot = commits.take_slot(step) if pace.is_due(step) else None
+def train(*paces, cost, copy_steps=1, ends=range(STEPS), asks=()):
+    """Return the steps that got a snapshot, and for each step those that a failure would find.
+
+    Each pace is that of a rank, and `asks` has the pairs (step, rank) in which one gets a request.
+    """
+    commits, buffers, taken, held, words, is_measured = Commits(), {}, [], [], set(), False
+    commits.most_slots = paces[0].slots
+    for step, now in enumerate(ends):
+        committed = commits.count(words)
+        for pace in paces:
+            pace.count(words, step, committed)
+        words = {it for it in commits.begin_vote() if step < it + copy_steps}
+        step_seconds = paces[0].step_seconds
+        for rank, pace in enumerate(paces):
+            if is_measured:
+                pace.adopt(cost, step_seconds)
+            if (step, rank) in asks:
+                pace.ask()
+            words.update(pace.ballot(step, now))
+        [is_due] = {pace.is_due(step, words if pace.awaits_vote else ()) for pace in paces}
+        slot = commits.take_slot(step) if is_due else None
         if slot is not None:
             buffers[slot] = step
             taken.append(step)
-        is_measured = pace.step_ends(step, slot is not None)
+        [is_measured] = {pace.step_ends(step, slot is not None) for pace in paces}
         assert commits.committed is None or commits.committed in buffers.values()
         held.append([it for it in buffers.values() if it >= (commits.committed or 0)])
-    assert len(buffers) <= pace.slots
+    assert len(buffers) <= commits.most_slots
     return taken, held
 
 
@@ -35,6 +56,7 @@ def train(pace, cost, copy_steps=1):
         (None, 2, 2, "memory"),
         (0.03, 3, 7, "overhead"),
         (0.03, 2, 7, "overhead"),
+        ("auto", 3, LONGEST_INTERVAL, "overhead"),
         (1e-320, 3, LONGEST_INTERVAL, "overhead"),
     ],
 )
@@ -42,7 +64,9 @@ def test_the_interval_follows_memory_and_the_limit(limit, slots, interval, cause
     taken, held = train(pace := Pace(limit, slots), cost=0.2)
     assert taken[-1] - taken[-2] == pace.interval == interval
     assert (pace.cause, pace.overhead) == (cause, 0.2 / interval)
-    assert min(map(len, held[30:])) >= 2, "a recovery needs two snapshots for its check"
+    for step, found in [*enumerate(held)][30:]:
+        # A check needs the result of a step after a snapshot, which is reported one step late.
+        assert step - interval - 1 <= min(found) <= step - 2
 
 
 def test_a_slow_network_is_named_although_there_is_a_limit():
@@ -53,6 +77,70 @@ def test_a_slow_network_is_named_although_there_is_a_limit():
 def test_the_interval_grows_at_once_and_ignores_a_small_drop_in_the_cost():
     pace, planned = Pace(0.125), []
     for cost in 1, 0.875, 1.125, 0.5, 0:
-        pace.adopt(cost)
+        pace.adopt(cost, 1.0)
         planned.append(pace.planned)
     assert planned == [8, 8, 9, 4, 1]
+
+
+@pytest.mark.parametrize(
+    ("cost", "step_seconds", "between_failures", "interval"),
+    [
+        (0.01, 2.0, 10_000, 10),
+        (0.04, 2.0, 10_000, 20),
+        (0.01, 2.0, 10, 1),
+        (0.01, 2.0, 1e9, 58),
+        (0.01, 2.0, 0, 58),
+        (0.5, 31.0, 1e9, 1),
+        (0.5, 500.0, 1e9, 1),
+        (0.0009, 2.0, 1e9, 1),
+        (0.01, 0.01, 1e9, LONGEST_INTERVAL),
+    ],
+)
+def test_auto_is_youngs_interval_within_bounds(cost, step_seconds, between_failures, interval):
+    assert snapshot_interval("auto", cost, step_seconds, between_failures) == interval
+
+
+def test_auto_ignores_noise_but_not_longer_steps():
+    pace, planned = Pace("auto"), []
+    for step_seconds in 2.0, 2.05, 2.0, 1.0:
+        pace.adopt(0.1, step_seconds)
+        planned.append(pace.planned)
+    assert planned == [58, 56, 56, 100]
+
+
+@pytest.mark.parametrize(("seconds", "copy_steps"), [(1.3, 1), (7.0, 1), (7.0, 4), (30.0, 1)])
+def test_auto_begins_with_every_step_and_then_risks_two_minutes(seconds, copy_steps):
+    taken, held = train(
+        Pace("auto"), cost=0.2, copy_steps=copy_steps, ends=[seconds * it for it in range(STEPS)]
+    )
+    assert taken[:WINDOW_STEPS] == [*range(WINDOW_STEPS)] or copy_steps > 1
+    # The failure comes at the end of the next step, and the recovery loads the oldest snapshot.
+    worst = max(seconds * (step + 1 - min(found)) for step, found in enumerate(held))
+    assert SECONDS_AT_RISK - 2 * seconds < worst <= SECONDS_AT_RISK
+
+
+@pytest.mark.parametrize("step", [100, 118, 119, 120])
+def test_auto_secures_a_long_evaluation_as_soon_as_snapshots_of_every_step_would(step):
+    ends = [*accumulate(600 if it == step else 1 for it in range(STEPS))]
+    _, held = train(Pace("auto"), cost=0.2, ends=ends)
+    assert min(held[step + 2]) >= step
+
+
+@pytest.mark.parametrize(
+    ("asks", "early"),
+    [([(40, 0), (40, 1)], 40), ([(40, 0), (41, 1)], 41), ([(40, 1)], 41)],
+    ids=["in time", "late on one rank", "only on one rank"],
+)
+def test_all_ranks_take_a_requested_snapshot_after_the_same_step(asks, early):
+    taken, _ = train(Pace("auto"), Pace("auto"), cost=0.2, asks=asks)
+    assert taken[WINDOW_STEPS:][:2] == [early, early + LONGEST_INTERVAL]
+
+
+def test_ranks_wait_for_a_commit_only_if_all_of_them_do():
+    paces = Pace(None), Pace(None)
+    paces[0].ask(is_urgent=True)
+    for step, is_agreed in enumerate([False, True]):
+        words = {word for pace in paces for word in pace.ballot(step, step)}
+        assert commits_at_once(words) == all(pace.awaits_vote for pace in paces) == is_agreed
+        for pace in paces:
+            pace.count(words, step + 1, None)

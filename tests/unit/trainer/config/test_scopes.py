@@ -32,6 +32,7 @@ VALUES = {
     "model.megatron": {"add_qkv_bias": True},
     "data.blend": [{"path": "a", "weight": 1}],
     "checkpoint.every_seconds": 60.0,
+    "megatron.max_snapshot_overhead": 0.01,
     "data.split": "9,1",
     "train.batch_ramp": [{"samples": 4, "steps": 2}],
     "train.stages": [{"from_step": 5, "learning_rate": 0.1}],
@@ -160,3 +161,12 @@ def test_schema_names_the_loop_and_the_flag():
 def test_schema_for_one_loop_is_refused():
     result = CliRunner().invoke(app, ["config", "--schema", "--loop", "megatron"])
     assert result.exit_code == 2 and "Remove --loop" in result.output
+
+
+@pytest.mark.parametrize("loop", ["everstep", "megatron"])
+def test_stored_settings_with_the_earlier_default_for_snapshots_still_load(loop):
+    stored = job_on(loop).model_dump(mode="json")
+    assert stored["megatron"]["max_snapshot_overhead"] == "auto"
+    stored["megatron"]["max_snapshot_overhead"] = None
+    config = load_settings(stored, "config.yaml")
+    assert config.megatron.max_snapshot_overhead is None and not [*problems_of(config)]

@@ -61,7 +61,7 @@ def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str
         sigterm.exits_in_order.set()
     groups = dict(_SWITCHED_OFF)
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
-        groups["everstep keeps a snapshot of every step in host memory"] = _LOCAL_CHECKPOINTS
+        groups["everstep keeps its own snapshots in host memory"] = _LOCAL_CHECKPOINTS
     notes = []
     for reason, flags in groups.items():
         if given := {name: off for name, off in flags.items() if getattr(args, name, None)}:
