@@ -177,6 +177,7 @@ def _checks() -> dict[str, Check]:
         ),
         "Megatron's loop, guest": megatron_loop.reduced_tp,
         "guest with delayed scaling": partial(megatron_loop.reduced_tp, fp8=True),
+        "Megatron's loop, fewer pipeline stages": megatron_loop.fewer_stages,
         "snapshot buffers": snapshot_buffers.pinning,
         "NVLink domain": nvlink.domains,
         "Megatron's loop, spare node": nvlink.spare_node,

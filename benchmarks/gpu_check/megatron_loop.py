@@ -101,6 +101,22 @@ def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) ->
         yield from _memory_forecasts(report)
 
 
+def fewer_stages(session: Session) -> Iterator[Row]:
+    """Compare a job of two pipelines with torchrun, after one of them has lost a stage."""
+    machine = session.machine
+    stages = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif len(machine.cards) < 2 * stages:
+        yield needs("four GPUs", remedies.MORE_GPUS)
+    else:
+        flags = f"""--hidden-dropout 0 --attention-dropout 0 --pipeline-model-parallel-size {stages}
+        --num-layers {2 * stages} --num-layers-per-virtual-pipeline-stage 1"""
+        report = _verify(session, "fewer-stages", flags, shrinks_from=2 * stages)
+        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+        yield from _memory_forecasts(report)
+
+
 def _memory_forecasts(report: Report) -> Iterator[Row]:
     """Compare the full replicas' peak after the loss of a GPU with what the planner expected."""
     shrunk = "in-place" if Path(report.run_dir, "in-place").exists() else "kill"

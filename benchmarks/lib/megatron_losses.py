@@ -2,14 +2,14 @@
 
 The jobs are those of configs/, on Megatron's loop with its default settings. GPUs fail at random,
 and are not replaced. Throughputs are the planner's estimates, with its default GPU and network
-speeds and without a measured peak of memory.
+speeds, on GPUs of 80 GiB.
 """
 
 from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from itertools import product
@@ -24,19 +24,23 @@ from benchmarks.lib.common import progress
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices, preferred_devices
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.memory import FRAGMENTATION
 from everstep.elastic.planning.megatron.planner import Restart, State, plan_restart
 from everstep.elastic.planning.situation import Answers, Situation
+from everstep.elastic.protocol.gpu_memory import MemoryProfile
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.operations.simulation_scenario import on_megatron
+from everstep.trainer.operations.simulation_scenario import OUTSIDE_BYTES, on_megatron
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MODELS = "llama-3.1-70b", "llama-3.1-405b", "deepseek-v3"
 LARGEST = 102_400
+H100 = MemoryProfile(80 * 2**30, 80 * 2**30 * (1 - FRAGMENTATION), OUTSIDE_BYTES)
+TOLERANCE = 0.05
 
 
 class PublishedJob(NamedTuple):
@@ -60,6 +64,7 @@ class PublishedJob(NamedTuple):
         nodes = (-(-self.gpus // (domain - domain % neighbors)) + spare_domains) * domain // node
         rules = replace(
             rules,
+            memory=H100,
             fabrics=tuple((n, f"rack {n // 18}") for n in range(nodes) if self.racks),
             neighbors=neighbors if neighbors > 1 else 0,
             neighbors_share_host=neighbors > 1 and not self.racks,
@@ -69,7 +74,7 @@ class PublishedJob(NamedTuple):
         return replace(shape, megatron=rules), cluster_devices(nodes, node)
 
 
-JOBS = tuple(map(PublishedJob, MODELS, (2048, 16384, 2048)))
+JOBS = PublishedJob(MODELS[0], 256), *map(PublishedJob, MODELS, (2048, 16384, 2048))
 
 
 @cache
@@ -78,28 +83,30 @@ def _published_shape(model: str) -> JobShape:
 
 
 def forecasts(job: PublishedJob, seeds: int) -> Table:
-    """Tabulate the throughput after losing one GPU, 0.2% of the GPUs, and 0.4% of them."""
+    """Tabulate the throughput after losing one GPU, one node, and 0.4% of the GPUs."""
     name = f"{job.model}, {job.gpus:,} GPUs, Megatron's loop"
-    columns = "ideal", "replicas dropped", "reduced TP or EP", "+ 2% batch tolerance"
+    columns = "ideal", "replicas dropped", "with guests", f"+ {TOLERANCE:.0%} batch tolerance"
     table = Table("GPUs lost", *columns, title=f"{name}: % of full throughput")
     shape, devices = job.on_cluster()
 
-    def outcomes(lost: int, tolerance: float) -> list[Outcome]:
-        draws = (Random(seed).sample(devices, lost) for seed in range(seeds))
+    def outcomes(draws: Sequence[Sequence[DeviceId]], tolerance: float) -> list[Outcome]:
         tolerant = replace(shape, batch_tolerance=tolerance)
         found = (outcome_of_loss(tolerant, devices, draw) for draw in draws)
         return [result for result in found if isinstance(result, Outcome)]
 
-    for lost in (1, round(0.002 * job.gpus), round(0.004 * job.gpus)):
+    losses: dict[str, list[Sequence[DeviceId]]] = {"1": [devices[:1]], "a node": [devices[:8]]}
+    if (many := round(0.004 * job.gpus)) > 1:
+        losses[f"{many}"] = [Random(seed).sample(devices, many) for seed in range(seeds)]
+    for lost, draws in losses.items():
         progress(f"{name}: {lost} lost")
-        exact = outcomes(lost, 0.0)
+        exact = outcomes(draws, 0.0)
         shares = (
-            1 - lost / job.gpus,
+            1 - len(draws[0]) / job.gpus,
             mean(outcome.dropping for outcome in exact),
             mean(outcome.throughput for outcome in exact),
-            mean(outcome.throughput for outcome in outcomes(lost, 0.02)),
+            mean(outcome.throughput for outcome in outcomes(draws, TOLERANCE)),
         )
-        table.add_row(f"{lost}", *(f"{100 * value:.2f}" for value in shares))
+        table.add_row(lost, *(f"{100 * value:.2f}" for value in shares))
     return table
 
 

@@ -28,9 +28,9 @@ class Level(StrEnum):
 
 _DESCRIPTIONS: Final = {
     Level.RESTARTS: "restarts (a failure costs the steps since the script's last checkpoint)",
-    Level.SNAPSHOTS: "snapshots (a failure costs no steps, but a lost GPU needs a spare)",
-    Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs no steps, and its replica is dropped)",
-    Level.REDUCED_TP: "reduced TP (a lost GPU costs no steps, and its replica can continue)",
+    Level.SNAPSHOTS: "snapshots (a failure costs few steps, but a lost GPU needs a spare)",
+    Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs few steps, and its replica is dropped)",
+    Level.REDUCED_TP: "reduced TP (a lost GPU costs few steps, and its replica can continue)",
 }
 
 

@@ -1,6 +1,6 @@
 """The values that describe snapshots of the training state in plans and messages.
 
-On Megatron's loop, no state on a GPU survives a failure. Instead, after every step each rank copies
+On Megatron's loop, no state on a GPU survives a failure. Instead, between steps each rank copies
 its shard of the state into memory that its agent owns, and the agent copies the shard to a second
 node, its buddy (`elastic.snapshots`). A plan says which snapshot its ranks load, and where it is.
 """

@@ -229,13 +229,15 @@ class TrainConfig(Settings):
     any restart.
 
     Samples keep their order, none is skipped or repeated, and the learning-rate schedule counts
-    samples. The job still ends after train.steps, so its total number of samples can fall short by
-    up to this fraction, and it then stops that much before the end of the schedule. No samples are
-    deferred during train.batch_ramp. With a value above 0, steps.jsonl gets the field
-    `first_sample`.
+    samples. No samples are deferred during train.batch_ramp. With a value above 0, steps.jsonl gets
+    the field `first_sample`.
 
-    On Megatron's loop, a step defers whole microbatches, and `everstep update` can change this
-    setting. Some flags rule it out (megatron.why_exact_batch).
+    On Megatron's loop, a step defers whole microbatches, and other steps are up to this fraction
+    larger to catch up. `everstep update` can change this setting. Some flags rule it out
+    (megatron.why_exact_batch).
+
+    everstep's loop does not catch up, so it can end this fraction short of its samples and of its
+    schedule.
 
     On everstep's loop, a job that lost GPUs during the ramp begins to defer once the batch has been
     rebalanced from measured step times. A rollback that skips data skips whole steps, so it may

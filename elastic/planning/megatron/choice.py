@@ -15,6 +15,7 @@ it never breaks up a group that has all its GPUs.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -216,7 +217,8 @@ def _affordable(
     it. If the job always keeps its reduced-TP replicas (`keeps_every_guest`), only the largest set
     that fits is yielded.
     """
-    numbers = [n for n in range(1, len(guests) + 1) if not whole_memory_problem(shape, whole, n)]
+    numbers = range(1, len(guests) + 1)
+    numbers = numbers[: bisect_right(numbers, "", key=partial(whole_memory_problem, shape, whole))]
     if rules_of(shape).keeps_every_guest:
         numbers = numbers[-1:]
     # Trying each of hundreds would take seconds, and a few needless guests cost no throughput.

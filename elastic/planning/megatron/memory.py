@@ -163,6 +163,8 @@ def _fewest_recomputed(peak: Callable[[int], int], usable: float, most: int) -> 
     """Return the fewest layers with which the `peak` fits, or else those with the lowest."""
     if not most or peak(0) <= usable:
         return 0
+    if peak(1) <= usable:  # This is the usual answer, and a large job asks hundreds of times.
+        return 1
     if peak(most) > usable:
         return min(0, most, key=peak)
     return bisect_left(range(most), True, key=lambda layers: peak(layers) <= usable)

@@ -135,11 +135,11 @@ def forget_abandoned_samples():
 @pytest.mark.parametrize("loss", ["--mean-loss", "--calculate-per-token-loss"])
 @pytest.mark.chaos
 def test_a_guest_takes_its_share_of_smaller_and_larger_batches(tmp_path, loss):
-    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 54 --global-batch-size 9"
+    flags = FLAGS, loss, "--tensor-model-parallel-size 2 --train-samples 90 --global-batch-size 18"
     faults = [kill(2, "backward", 1)]
     job = guests.run_with_guests(tmp_path, *flags, gpus=6, settings=TOLERANCE, faults=faults)
     assert guests.degrees(job) == [[2, 2, 2], [2, 1, 2]], job.run.output
-    assert sizes(job) == [9, 9, 8, 10, 8, 10]
+    assert sizes(job) == [18, 18, 17, 19, 18]
     check_like_stock(job, *flags, ranks=2, checkout=installed())
 
 

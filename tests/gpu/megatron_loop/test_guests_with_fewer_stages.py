@@ -52,8 +52,9 @@ SLOW = {
     ),
     "interleaved PP2 + PP1": Case(VIRTUAL, [[1, 1]] * 2, [(1, 0)], [[1, 1], [1]]),
     "EP2 x PP3 + EP2 x PP2 with MTP and the script's own layout": Case(
-        f"""{EXPERTS} {MTP} --expert-model-parallel-size 2 --pipeline-model-parallel-size 3
-        --num-layers 3 --pipeline-model-parallel-layout Et|tt|mL --global-batch-size 12""",
+        f"""{EXPERTS} {MTP} {UNTIED} --expert-model-parallel-size 2
+        --pipeline-model-parallel-size 3 --num-layers 3
+        --pipeline-model-parallel-layout Et|tt|mL --global-batch-size 12""",
         [[1] * 3] * 4,
         [(1, 0)],
         [[1] * 3] * 2 + [[1] * 2] * 2,

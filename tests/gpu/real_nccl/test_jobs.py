@@ -103,6 +103,16 @@ def test_a_guest_survives_the_loss_of_its_link(stock, tmp_path):
     assert first["kept_ranks"] == 3 and second["kept_ranks"] >= 2
 
 
+@pytest.mark.chaos
+def test_a_guest_with_fewer_stages_exchanges_with_all_stages_on_one_link(stock, tmp_path):
+    flags = guests.FLAGS, LOCAL_LAYERS, "--pipeline-model-parallel-size 2 --eval-iters 0"
+    flags += ("--position-embedding-type rope",)
+    faults = [kill(1, "backward", 1)]
+    job = guests.run_with_guests(tmp_path, *flags, gpus=4, transformer_engine=False, faults=faults)
+    guests.check_like_stock(job, stock(*flags, ranks=4, script=SCRIPT), stages=2)
+    assert job.run.steps[-1]["degrees"] == [[1, 1], [1]]
+
+
 def vanish_before_first_all_to_all():
     """A patch: rank 1 closes its ports, and dies only once rank 0 tries to connect to them."""
     from everstep.trainer.megatron_loop.rank.steps import Steps

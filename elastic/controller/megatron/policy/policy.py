@@ -203,7 +203,7 @@ class FailurePolicy:
             gpus=len(plan.placement),
             missing_gpus=max(0, size * job.shape.tensor * job.shape.stages - len(plan.placement)),
             had_guests=bool(plan.guests),
-            microbatch_group=plan.snapshots.microbatch_group,
+            microbatch_group=max(plan.snapshots.microbatch_group, plan.snapshots.catch_up_group),
             tried_update=job.updates.is_on_trial(plan.generation),
             tried_size=is_new_size and not job.has_trained,
             only_saved=plan.snapshots.saves_first,

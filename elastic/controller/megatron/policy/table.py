@@ -174,6 +174,16 @@ def _ban_guests(case: Case) -> Decision | None:
     return _banning(replace(ban, remedy="fix that error, or wait until guests are tried again"))
 
 
+def _ban_failing_groups(case: Case) -> Decision | None:
+    series = case.series
+    if not series or case.latest.error.kind is ErrorKind.STORAGE:
+        return None
+    if not all(attempt.microbatch_group for attempt in series):
+        return None
+    reason = f"with other microbatch groups than the script's, {case.describe(series)}"
+    return _banning(case.new_ban(Subject.MICROBATCH_GROUP, reason))
+
+
 def _ban_layout(case: Case) -> Decision | None:
     latest, error = case.latest, case.latest.error
     # A step that also fails with all GPUs says nothing about the layout.
@@ -298,6 +308,11 @@ TABLE: Final = (
         "time. Or a job with guests would halt.",
         "Ban reduced TP.",
         _ban_guests,
+    ),
+    Row(
+        "Such an error came back, and each plan had other microbatch groups than the script's.",
+        "Ban these groups, and with them the recomputation that made room for them.",
+        _ban_failing_groups,
     ),
     Row(
         f"While GPUs were missing, it ran out of memory twice within {MEMORY_STEPS} steps, or "

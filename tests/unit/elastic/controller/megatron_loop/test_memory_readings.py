@@ -87,3 +87,14 @@ def test_the_scripts_own_group_is_tried_before_the_size_is_given_up(stage):
         assert len(stage.ranks) == 4 and not stage.plan.snapshots.saves_first
         run_out_of_memory(stage)
     assert "ran out of memory on 4 GPUs" in stage.entries("waiting_for_devices")[0]["reason"]
+
+
+def test_a_script_whose_schedule_rejects_other_groups_gets_its_own(stage):
+    stage.commit(4)
+    lose_a_gpu(stage)
+    for _ in range(2):
+        assert stage.plan.snapshots.microbatch_group == 3
+        stage.run()
+        stage.raises(5, 0, error="IndexError: list index out of range")
+        stage.answer_and_retry()
+    assert (len(stage.ranks), stage.plan.snapshots.microbatch_group) == (4, 0)
