@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from functools import cache
 from math import inf
+from statistics import median_low
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import whole_memory_problem
-from everstep.elastic.planning.megatron.payoff import pays
+from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.megatron.step import plan_step
 from everstep.elastic.planning.memory import full_ep_group_problem, memory_fit, whole_problem
 from everstep.elastic.planning.shard_holders import shard_count
@@ -65,7 +66,7 @@ class Strategy(ABC):
         return self.recovery
 
     def pause_to_grow(self, present: Layout, possible: Layout) -> float:
-        """Return the pause for switching to a better layout after a repair."""
+        """Begin the switch to a better layout after a repair, and return its pause."""
         return self.rejoin
 
     def adopt(self, layout: Layout) -> float:
@@ -153,6 +154,7 @@ class MegatronLoop(Strategy):
         self._nodes = scenario.nodes
         self.has_snapshots, self.interval = scenario.snapshots, scenario.megatron_interval
         self._pauses, self.rejoin = Pauses(scenario), costs.save + costs.restart
+        self._recent = deque[float](maxlen=RECENT_PAUSES)
         self._shrunken_ratio = costs.eager_ratio if scenario.cuda_graphs else 1.0
         every = scenario.snapshot_interval
         saved = scenario.snapshot_cost * (1 - 1 / every)
@@ -165,12 +167,14 @@ class MegatronLoop(Strategy):
 
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         pause = self._pauses.after_failures(hits, present, self._layouts().final)
+        self._recent.append(pause)
         return pause + self._repeated + self._first_snapshots
 
     def pause_to_grow(self, present: Layout, possible: Layout) -> float:
         if not self.has_snapshots:
             return self.rejoin
-        return self._pauses.to_grow(present, possible) + self._first_snapshots
+        self._recent.append(pause := self._pauses.to_grow(present, possible))
+        return pause + self._first_snapshots
 
     def adopt(self, layout: Layout) -> float:
         self._pauses.adopt(layout)
@@ -190,8 +194,9 @@ class MegatronLoop(Strategy):
             return possible.gpus > present.gpus
         if possible.guests and gain <= shape.rules.least_gain / shape.replicas:
             return False
-        pause, between = self.pause_to_grow(present, possible), self._scenario.between_failures
-        return pays(present.throughput, possible.throughput, pause, between)
+        # It knows only how long its last pauses took, and at first how long a start takes.
+        pause = median_low(self._recent or [self.rejoin])
+        return pays(present.throughput, possible.throughput, pause, self._scenario.between_failures)
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         """Return whether both a node and the buddy node that backs up its snapshots have failed.

@@ -15,15 +15,12 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.payoff import pays
+from everstep.elastic.planning.megatron.payoff import RECENT_PAUSES, pays
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import GrowthPostponedEntry, PlanEntry, ResumedEntry
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.topology import Member
-
-RECENT_PAUSES = 5
-"""The number of measured pauses whose median predicts the next one."""
 
 
 class Pauses:

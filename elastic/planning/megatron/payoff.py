@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+RECENT_PAUSES = 5
+"""The number of measured pauses whose median predicts the next one."""
+
 
 def pays(before: float, after: float, pause_seconds: float, between_failures: float) -> bool:
     """Return whether the job should pause to raise its throughput from `before` to `after`.

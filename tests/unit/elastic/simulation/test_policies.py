@@ -33,9 +33,12 @@ def test_hangs_take_as_long_as_with_the_default_settings():
     assert Scenario(job(8)).all_costs.hang == HEALTH["progress_floor_seconds"]
 
 
-def test_tolerance_saves_everyone_a_microbatch():
+def test_tolerance_saves_a_microbatch_in_most_steps():
+    """Five steps that lack 16 of 1,024 samples alternate with four that have 20 more."""
     assert layout_after(JOB, Policy.MEGATRON, range(8)).throughput == pytest.approx(16 / 17)
-    assert layout_after(JOB, Policy.TOLERANT, range(8)).throughput == pytest.approx(63 / 64)
+    assert layout_after(JOB, Policy.TOLERANT, range(8)).throughput == pytest.approx(
+        16 / (16 + 4 / 9)
+    )
 
 
 @pytest.mark.parametrize(("spares", "waiting"), [(0, 5000), (8, 0)])
@@ -57,9 +60,9 @@ def test_stalls_of_dropping_a_replica(policy, stalls):
     assert (seconds["recovery"], seconds["rejoin"]) == stalls
 
 
-@pytest.mark.parametrize(("pause", "rejoins_at"), [(5000, 20_000), (6000, 50_000)])
+@pytest.mark.parametrize(("pause", "rejoins_at"), [(9500, 20_000), (10_500, 50_000)])
 def test_repaired_node_rejoins_if_it_pays_and_else_with_the_next_recovery(pause, rejoins_at):
-    """A failure is expected every 356,000 s, in which one more replica gains 5,650 s."""
+    """A failure is expected every 356,000 s, in which one more replica gains 9,900 s."""
     failures = Failure(1000, 0, 8, 19_000), Failure(50_000, 0, 0, 0)
     at, layout = play(Policy.TOLERANT, *failures, in_place=pause).timeline[-1]
     assert (at, layout.throughput) == (rejoins_at, 1)
@@ -109,7 +112,7 @@ def test_idle_node_of_a_dropped_replica_stays_warm_until_all_ranks_restart():
     assert (pause_after(first), pause_after(first, bug)) == (70, 220)
 
 
-@pytest.mark.parametrize(("limit", "every"), [(None, 1), ("auto", 6), (0.001, 20)])
+@pytest.mark.parametrize(("limit", "every"), [(None, 1), ("auto", 10), (0.001, 20)])
 def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every):
     costs = FREE | {"step": 10, "megatron_ratio": 1.02}
     seconds = pauses(NODE_OUT, costs=costs, spares=8, snapshot_limit=limit)
