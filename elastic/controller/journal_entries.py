@@ -291,6 +291,7 @@ def guests_of(plan: Plan) -> list[PlannedGuest]:
             degree=plan.layout.replica(guest.replicas[0]).degree,
             samples=sum(samples[replica] for replica in guest.replicas),
             batch=sum(plan.batch_split),
+            stages=guest.stages or UNSET,
         )
         for guest in plan.guests
     ]

@@ -210,5 +210,5 @@ def _vacant(plan: Plan) -> tuple[str, ...]:
         for replica in plan.layout.replicas
         for stage in range(plan.stages)
         for slot in range(plan.layout.tp_base)
-        if slot not in replica.active
+        if slot not in replica.active or stage >= plan.stages_of(replica.replica)
     )

@@ -153,6 +153,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     catch_up_group: int = 0
     catch_up_recomputed: int = 0
     """These two replace `microbatch_group` and `recomputed` in such a step."""
+    checked_changes: tuple[str, ...] = ()
+    """The changes to the script's model that `verdicts` cover, such as fewer stages."""
 
     def schedule_for(self, change: int) -> tuple[int, int]:
         """Return the group and the recomputed layers for a step of `change` more microbatches."""

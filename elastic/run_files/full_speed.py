@@ -21,7 +21,7 @@ class Strength(NamedTuple):
     """A plan's speed and batch size, as fractions of those of the job with all its GPUs.
 
     `throughput` is the fraction of the full speed. `share` is the fraction of the global batch that
-    a step processes, which is below 1 only with `train.batch_tolerance`.
+    a step processes, which differs from 1 only with `train.batch_tolerance`.
     """
 
     throughput: float = 1.0

@@ -128,13 +128,13 @@ class _Generation(NamedTuple):
 
     `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
     run a smaller batch and leave the remaining samples to the next step. On Megatron's loop, only
-    the steps with `smaller` samples do, unlike those of a ramp and those that are repeated.
+    the steps with `varied` numbers of samples defer or catch up, unlike those of a ramp.
     """
 
     strength: Strength = Strength()
     size: int = 0
     defers: bool = False
-    smaller: int = 0
+    varied: range = range(0)
 
 
 class _Workload(NamedTuple):
@@ -316,7 +316,8 @@ class TimeBreakdown:
             if index and before and before.step == line["step"] - 1 and self._is_plain(before):
                 last = self._commit_of(lines[-1])
                 # Stages and batch ramps never revert, so the steps between have this workload too.
-                if (last.workload, last.strength) == (before.workload, before.strength):
+                is_alike = (last.workload, last.strength) == (before.workload, before.strength)
+                if is_alike and not self._generations.get(last.generation, _Generation()).varied:
                     self._settle_work(
                         [earlier.at for earlier in lines[index - 1 : -1]], before.strength
                     )
@@ -333,8 +334,9 @@ class TimeBreakdown:
         share = batch / self._batch if defers else 1.0
         strength = Strength(1.0 if plan.throughput >= FULL else plan.throughput, share)
         size = plan.full_replicas or 0
-        smaller = batch if deferred else 0
-        self._generations[plan.generation] = _Generation(strength, size, defers, smaller)
+        largest = batch + deferred + (plan.caught_up_samples or 0)
+        varied = range(batch, largest + 1) if deferred else range(0)
+        self._generations[plan.generation] = _Generation(strength, size, defers, varied)
         self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan.at)
@@ -356,8 +358,10 @@ class TimeBreakdown:
         self._settle_next(self._commit_of(line))
 
     def _commit_of(self, line: StepLine) -> _Commit:
-        strength, size, defers, smaller = self._generations.get(line["generation"], _Generation())
-        if smaller and line.get("samples") != smaller:
+        strength, size, defers, varied = self._generations.get(line["generation"], _Generation())
+        if varied and (samples := line.get("samples") or 0) in varied:
+            strength = strength._replace(share=samples / self._batch)
+        elif varied:
             strength, defers = strength._replace(share=1.0), False
         batch = self._batch if defers else line.get("samples") or self._batch
         return _Commit(

@@ -441,7 +441,7 @@ class _Panel:
         named = {
             f"replica {replica}" + (f" stage {stage}" if parallel.pipeline > 1 else ""): (
                 held,
-                guests.get(replica),
+                guests.get(replica) if any(held) else None,
             )
             for (replica, stage), held in shown.items()
         }

@@ -91,7 +91,7 @@ def replicas_of(degrees: Sequence[Sequence[int]], guests: Sequence[PlannedGuest]
     if not degrees:
         return ""
     whole = len(degrees) - sum(len(guest.replicas) for guest in guests)
-    text = f"{counted(whole, 'replica')} of TP{max(map(max, degrees))} x PP{len(degrees[0])}"
+    text = f"{counted(whole, 'replica')} of TP{max(map(max, degrees))} x PP{max(map(len, degrees))}"
     return f"{text}, and {counted(len(guests), 'guest')}" if guests else text
 
 
@@ -126,7 +126,8 @@ def guest_of(guest: PlannedGuest) -> str:
     """Describe replicas that run at reduced TP: their numbers, TP degree and sample count."""
     replicas = guest.replicas
     names = f"replica{'s' * (len(replicas) > 1)} {_numbers(replicas)}"
-    return f"{names} at TP{guest.degree}, with {guest.samples} of {guest.batch} samples"
+    stages = f" x PP{guest.stages}" if guest.stages else ""
+    return f"{names} at TP{guest.degree}{stages}, with {guest.samples} of {guest.batch} samples"
 
 
 def _numbers(numbers: Sequence[int]) -> str:

@@ -46,6 +46,7 @@ class RecoveryChecks:
         self._job, self._world_size = job, world_size
         latest = job.plan.snapshots if job.plan else None
         self._verdicts = {verdict.kind: verdict for verdict in latest.verdicts} if latest else {}
+        self._checked_changes = set(latest.checked_changes if latest else ())
         self._command = latest.update if latest else None
         self._reported_in = self._stopped_in = 0
         self._second_step: Check | None = None
@@ -84,6 +85,8 @@ class RecoveryChecks:
         own, *others = checked.verdicts
         if own.stops_ranks:
             self._stopped_in, self._second_step = generation, checked.second_step
+        if own.outcome in _SETTLED and self._job.plan is not None:
+            self._checked_changes |= _changes(self._job.plan)
         if any(it.kind is not RecoveryKind.IN_PLACE for it in others):
             self._job.members.reconsider()
         self._verdicts |= {verdict.kind: verdict for verdict in checked.verdicts}
@@ -101,7 +104,7 @@ class RecoveryChecks:
     def follow_command(self, command: Update | None) -> None:
         """Check every kind again once `everstep update` has changed the script or its flags."""
         if command != self._command:
-            self._command = command
+            self._command, self._checked_changes = command, set()
             self._verdicts = {k: it for k, it in self._verdicts.items() if self.why_not(k)}
 
     def choose(
@@ -145,7 +148,7 @@ class RecoveryChecks:
             return None
         # Even a verified kind must show whether the known result or a mismatch was right.
         is_disputed = self._doubts_in_place or (last is not None and self.why_not(last.kind))
-        if is_disputed or not self._is_settled(kind):
+        if is_disputed or not self._is_settled(kind, plan):
             return Check(kind, reentry=reentry)
         if reentry is not None and reentry not in self._checked_reentries:
             return Check(RecoveryKind.IN_PLACE, reentry=reentry)
@@ -193,13 +196,18 @@ class RecoveryChecks:
     def without_repeat(self, plan: Plan, *, is_trial: bool = False) -> Check | None:
         """Return the check of a plan that may repeat no step, but can count its microbatches."""
         kind = self._layout_of(plan)
-        if kind is None or (self._is_settled(kind) and not is_trial):
+        if kind is None or (self._is_settled(kind, plan) and not is_trial):
             return None
         return Check(kind, reentry=self._reentry(plan))
 
     def hand_to(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
-        snapshots = replace(_of(plan), check=check, verdicts=tuple(self._verdicts.values()))
+        snapshots = replace(
+            _of(plan),
+            check=check,
+            verdicts=tuple(self._verdicts.values()),
+            checked_changes=tuple(sorted(self._checked_changes)),
+        )
         plan = self._with_earlier_batches(replace(plan, snapshots=snapshots), check)
         if check is None or check.known is None:
             return plan
@@ -229,7 +237,9 @@ class RecoveryChecks:
         verdict = self._verdicts.get(RecoveryKind.IN_PLACE)
         return verdict.covers if verdict else ()
 
-    def _is_settled(self, kind: RecoveryKind) -> bool:
+    def _is_settled(self, kind: RecoveryKind, plan: Plan) -> bool:
+        if not self._checked_changes >= _changes(plan):
+            return False
         outcomes = {each: verdict.outcome for each, verdict in self._verdicts.items()}
         if kind is RecoveryKind.SAME_LAYOUT and outcomes.get(kind) in (None, Outcome.POSTPONED):
             # The other layouts load a snapshot too.
@@ -278,6 +288,23 @@ class RecoveryChecks:
 def _of(plan: Plan) -> SnapshotPlan:
     assert plan.snapshots is not None
     return plan.snapshots
+
+
+def _changes(plan: Plan) -> set[str]:
+    """Return how a plan changes the script's model. Each change can go wrong in its own way."""
+    snapshots, layout, changes = _of(plan), plan.layout, set()
+    for guest in plan.guests:
+        if guest.stages:
+            changes.add("fewer stages")
+        if not guest.stages or layout.replica(guest.replicas[0]).degree < layout.tp_base:
+            changes.add("other shards")
+    if (
+        snapshots.recomputed
+        or snapshots.catch_up_recomputed
+        or any(it.recomputed for it in plan.guests)
+    ):
+        changes.add("recomputation")
+    return changes
 
 
 def _deferral(plan: Plan) -> Deferral:

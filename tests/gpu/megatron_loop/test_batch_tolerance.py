@@ -195,8 +195,11 @@ def test_a_bridge_recipe_defers_and_catches_up(tmp_path):
     job = run_recipe(tmp_path, given, gpus=3, settings=TOLERANCE, faults=[kill(2, "backward", 1)])
     assert sizes(job) == [9, 9, 8, 10], job.run.output
     # Bridge derives its iterations from the samples and the batch size, but the decay is given.
-    more = "scheduler.lr_decay_samples=36 train.train_samples=50 checkpoint.save_interval=1"
-    runs = (f"train.global_batch_size={n} train.exit_interval={last}" for n, last in stretches(job))
+    more = """scheduler.lr_decay_samples=36 scheduler.override_opt_param_scheduler=True
+    checkpoint.save_interval=1"""
+    runs = (
+        f"train.global_batch_size={n} train.train_samples={n * last}" for n, last in stretches(job)
+    )
     check_steps(job, [run_stock(tmp_path / "stock", given, more, each, **STOCK) for each in runs])
 
 

@@ -86,7 +86,8 @@ class GuestOracle(MegatronOracle):
                 degree in rules.guests.degrees
                 and len({each // rules.replicas_together for each in guest.replicas}) == 1
                 and len(guest.replicas) % rules.context == 0
-                and len(guest.replicas) * degree < rules.replicas_together * shape.tensor
+                and len(guest.replicas) * degree * (guest.stages or shape.stages)
+                < rules.replicas_together * shape.tensor * shape.stages
                 and guest.microbatches > 0,
                 "%s at TP%d cannot run",
                 *(guest, degree),

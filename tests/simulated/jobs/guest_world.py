@@ -13,6 +13,7 @@ from guest_oracle import GuestOracle
 from megatron_world import MegatronInjector, MegatronWorld
 from sim_guests import GuestLinks, GuestRank, WholeRank
 from sim_ranks import SimRank, SimSupervisor, Stopped
+from small_model import small_model
 
 from everstep.elastic.planning.job_shape import GuestRules, JobShape
 from everstep.elastic.protocol.plan import Plan
@@ -39,6 +40,8 @@ class GuestWorld(MegatronWorld):
     def __init__(self, seed: int, *, sets_clocks: bool = True) -> None:
         self.only_guests_fail = seed % 3 == 0
         self._tolerance = 0.25 if seed % 5 == 4 else 0.0
+        self._knows_layers = seed % 2 == 1
+        """Only then may guests have fewer stages."""
         self.has_refused = False
         self._guest_links: dict[int, GuestLinks] = {}
         super().__init__(seed, sets_clocks=sets_clocks)
@@ -52,6 +55,8 @@ class GuestWorld(MegatronWorld):
         degrees = tuple(d for d in range(1, shape.tensor + 1) if d != 2 or rng.random() < 0.8)
         guests = GuestRules(degrees, always=rng.random() < 0.7)
         together = shape.megatron.replicas_together
+        if shape.stages > 1 and self._knows_layers:
+            shape = shape.with_megatron(model=small_model(shape.tensor, layers=4))
         return replace(
             shape,
             megatron=replace(shape.megatron, guests=guests, fewest_replicas=together),

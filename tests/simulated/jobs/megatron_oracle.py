@@ -218,7 +218,7 @@ class MegatronOracle(Oracle):
             whole,
         )
         nodes = {(place[:2], member.device.node) for place, member in plan.placement}
-        is_local = len(nodes) == len(plan.rows) * shape.stages
+        is_local = len(nodes) == len(dict(nodes))
         check(is_local or shape.rules.tensor_across_nodes, "a tensor-parallel group spans nodes")
         owed = self._owed()
         check(plan.resume_step > owed, "step %d was committed, and is lost: %s", owed, plan.reason)

@@ -138,6 +138,14 @@ def test_a_step_that_defers_samples_counts_for_those_that_it_took(goodput):
     assert goodput(run) == (30 * 2 + 50 * 1.8) / (10 + 160 + 2)
 
 
+def test_a_step_that_catches_up_counts_for_more_than_one(goodput):
+    run = Run().steps(20, 2.0, samples=100)
+    run.plan(0.9, batch=90, deferred_samples=10, caught_up_samples=20)
+    for _ in range(10):
+        run.steps(2, 2.0, samples=90).steps(1, 3.0, samples=120)
+    assert goodput(run) == 50 * 2 / (10 + 110 + 1)
+
+
 def test_a_repeated_step_counts_in_full_under_a_plan_that_defers_samples(goodput):
     run = Run().steps(20, 2.0, samples=100).plan(0.9, batch=90, deferred_samples=10)
     run.steps(2, 2.5, samples=100).steps(50, 2.0, samples=90)

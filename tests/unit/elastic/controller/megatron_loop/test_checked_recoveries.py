@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 from megatron_stage import MegatronStage, shape_of
+from small_model import small_model
 
 from everstep.elastic.planning.job_shape import GuestRules
 from everstep.elastic.protocol.deferral import Deferral
@@ -93,6 +94,20 @@ def test_a_repeated_step_keeps_its_batch_in_every_attempt(successors):
         assert (stage.plan.resume_step, deferral.at(6), deferral.at(7)) == (6, (0, 0), (1, 1))
         repeat(stage, norm)
     assert outcomes(stage) == ["fewer_replicas retried", "fewer_replicas verified"]
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_a_verified_guest_with_fewer_stages_does_not_vouch_for_one_at_reduced_tp(successors):
+    guests, model = GuestRules(degrees=(1, 2), always=True), small_model(2, layers=6)
+    shape = shape_of(2, 3, 2, batch=24, guests=guests, model=model)
+    stage, checked = MegatronStage(shape, successors=successors), []
+    for step in 4, 10, 20:
+        train(stage, step)
+        stage.kill(stage.ranks[-1].device)
+        stage.answer()
+        checked.append((min(stage.plan.degrees()), bool(stage.plan.snapshots.check)))
+        repeat(stage) if stage.plan.snapshots.check else stage.run()
+    assert checked == [((2, 2), True), ((2, 2), False), ((1, 1, 1), True)]
 
 
 def test_a_committed_step_is_not_given_up_for_a_check(stage):
