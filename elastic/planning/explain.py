@@ -129,11 +129,6 @@ def _arrival(place: Coordinate, device: DeviceId, old: Coordinate | None) -> str
     return f"{device} moves from {old} to {place}"
 
 
-def recomputing(layers: int) -> str:
-    """Return a remark on the activation recomputation that a plan adds, or "" if it adds none."""
-    return f" (recomputing {counted(layers, 'layer')} per GPU)" if layers else ""
-
-
 def few(parts: Iterable[T], words: Callable[[T], str] = str) -> Iterator[str]:
     """Shorten a list for a message: yield its first `FEW` items, and then "N more like this"."""
     every = list(parts)

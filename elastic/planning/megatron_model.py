@@ -56,6 +56,8 @@ class Load(NamedTuple):
     """All activations of one layer."""
     layer_input: float = 0.0
     """What a layer keeps if it is recomputed."""
+    swiglu: float = 0.0
+    """What a layer frees if only its MLP's activation function is."""
 
     @classmethod
     def unknown(cls, relative: float) -> Load:
@@ -90,6 +92,7 @@ class MegatronModel:
     untied_output: bool = False
     recomputed_layers: int = 0
     recomputed_modules: tuple[str, ...] = ()
+    keeps_swiglu: bool = False
     tp_overlap: bool = False
     ep_overlap: bool = False
     flex_dispatcher: bool = False
@@ -111,6 +114,12 @@ class MegatronModel:
     def recomputed_share(self) -> float:
         """The fraction of the layers whose whole forward pass runs twice."""
         return min(1.0, self.recomputed_layers / self.layers)
+
+    @property
+    def can_free_swiglu(self) -> bool:
+        """Whether every layer has a gated MLP that keeps the output of its activation function."""
+        is_kept = self.mlp_matrices == 3 and "mlp" not in self.recomputed_modules
+        return is_kept and not (self.expert_layers or self.keeps_swiglu)
 
     def routed(self, sizes: Sizes) -> float:
         """Return the experts per token, as the busiest rank sees it."""
@@ -168,6 +177,7 @@ class MegatronModel:
             layers=layers,
             whole_layer=size * everything,
             layer_input=size * self._hidden_state(sizes),
+            swiglu=size * sizes.ffn / sizes.tensor if self.can_free_swiglu else 0.0,
         )
 
     def _activations(self, sizes: Sizes, recomputed: tuple[str, ...]) -> float:

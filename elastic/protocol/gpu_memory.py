@@ -1,8 +1,25 @@
-"""The GPU memory that ranks on Megatron's loop measure, and what the planner learns from it."""
+"""The GPU memory that ranks on Megatron's loop measure, and how plans keep within it."""
 
 from __future__ import annotations
 
+from typing import Final, NamedTuple
+
 import msgspec
+
+
+class Recomputed(NamedTuple):
+    """The activations that a plan has each rank recompute, beyond the script's settings."""
+
+    swiglu: bool = False
+    """Whether those of the gated activation function in every MLP are among them."""
+    layers: int = 0
+    """The number of whole layers. These are the rank's first, whose activations live longest."""
+
+    def __bool__(self) -> bool:
+        return any(self)
+
+
+NOTHING: Final = Recomputed()
 
 
 class MemoryReading(msgspec.Struct, frozen=True, array_like=True):

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import astuple
 
-from everstep.elastic.protocol.gpu_memory import MemoryProfile
+from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recomputed
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
 from everstep.elastic.protocol.updates import Update
@@ -66,8 +66,7 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
 
     replicas: tuple[int, ...]
     microbatches: int
-    recomputed: int = 0
-    """The layers of each rank whose activations it recomputes, beyond the script's settings."""
+    recomputed: Recomputed = NOTHING
     stages: int = 0
     """Its number of pipeline stages, or 0 if it has the script's own pipeline."""
     chunks: int = 0
@@ -145,19 +144,18 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     between_failures: float = 0.0
     """The expected seconds between two failures of the job, from which the ranks choose the
     interval of their snapshots, or 0 if that is unknown."""
-    recomputed: int = 0
-    """The layers of each rank whose activations the full replicas recompute, beyond the script's
-    settings."""
+    recomputed: Recomputed = NOTHING
+    """The activations that the full replicas recompute to fit into memory."""
     caught_up: int = 0
     """The microbatches by which a step that catches up exceeds the largest global batch."""
     catch_up_group: int = 0
-    catch_up_recomputed: int = 0
+    catch_up_recomputed: Recomputed = NOTHING
     """These two replace `microbatch_group` and `recomputed` in such a step."""
     checked_changes: tuple[str, ...] = ()
     """The changes to the script's model that `verdicts` cover, such as fewer stages."""
 
-    def schedule_for(self, change: int) -> tuple[int, int]:
-        """Return the group and the recomputed layers for a step of `change` more microbatches."""
+    def schedule_for(self, change: int) -> tuple[int, Recomputed]:
+        """Return the group and the recomputation for a step of `change` more microbatches."""
         if self.caught_up and change > -self.deferred:
             return self.catch_up_group, self.catch_up_recomputed
         return self.microbatch_group, self.recomputed

@@ -125,6 +125,8 @@ class ModelSizesConfig(Settings):
     """Number of layers that `--recompute-granularity full` recomputes."""
     recomputed_modules: tuple[Text, ...] = Field(default=(), max_length=100)
     """The script's `--recompute-modules`, with selective recomputation."""
+    keeps_swiglu: bool = False
+    """Whether recomputing SwiGLU would free no memory, as in FP8."""
     tp_overlap: bool = False
     """The script's `--tp-comm-overlap` (Userbuffers)."""
     ep_overlap: bool = False

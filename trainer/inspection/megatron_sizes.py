@@ -10,6 +10,7 @@ from dataclasses import asdict
 from typing import Any
 
 from everstep.trainer.config.megatron import ModelSizesConfig
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import keeps_swiglu
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
 
 
@@ -31,6 +32,7 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
         "sequence_parallel": bool(args.sequence_parallel),
         "untied_output": _is_untied(flags),
         "fp8_weights": bool(flags.get("fp8_param_gather")),
+        "keeps_swiglu": bool(args.swiglu) and keeps_swiglu(args),
         "tp_overlap": bool(flags.get("tp_comm_overlap")),
     }
     if args.num_experts:

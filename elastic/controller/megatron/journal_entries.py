@@ -43,7 +43,8 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
         why_no_guests=snapshots.why_no_guests or None,
         deferred_samples=snapshots.deferred * shape.micro_batch_size,
         caught_up_samples=snapshots.caught_up * shape.micro_batch_size or UNSET,
-        recomputed_layers=recomputed or UNSET,
+        recomputed_layers=recomputed.layers or UNSET,
+        recomputes_swiglu=recomputed.swiglu or UNSET,
     )
 
 

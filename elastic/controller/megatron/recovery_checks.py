@@ -221,7 +221,7 @@ class RecoveryChecks:
             return plan
         rerun = self._job.pending_reruns.open or before.pending_rerun
         last = max((it.step for it in (check.known if check else None, rerun) if it), default=-1)
-        return repeating(self._job.shape, plan, _deferral(before), last)
+        return repeating(plan, _deferral(before), last)
 
     def _layout_of(self, plan: Plan) -> RecoveryKind | None:
         if plan.guests:
@@ -298,12 +298,9 @@ def _changes(plan: Plan) -> set[str]:
             changes.add("fewer stages")
         if not guest.stages or layout.replica(guest.replicas[0]).degree < layout.tp_base:
             changes.add("other shards")
-    if (
-        snapshots.recomputed
-        or snapshots.catch_up_recomputed
-        or any(it.recomputed for it in plan.guests)
-    ):
-        changes.add("recomputation")
+    of_guests = (guest.recomputed for guest in plan.guests)
+    recomputed = max(snapshots.recomputed, snapshots.catch_up_recomputed, *of_guests)
+    changes |= {f"recomputed {name}" for name, amount in recomputed._asdict().items() if amount}
     return changes
 
 

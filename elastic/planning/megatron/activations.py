@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from math import ceil
 from typing import NamedTuple
 
 from everstep.elastic.planning.megatron_model import Load
+from everstep.elastic.protocol.gpu_memory import NOTHING, Recomputed
 from everstep.elastic.protocol.interleaving import forward_order
 
 STEADY_GROUPS = 5
@@ -18,9 +20,7 @@ class Schedule(NamedTuple):
     microbatches: float
     group: int = 0
     """The largest group of an interleaved pipeline, or 0 for the script's own."""
-    recomputed: int = 0
-    """The number of layers that each rank recomputes beyond the script's settings. These are its
-    first, whose activations live longest."""
+    recomputed: Recomputed = NOTHING
 
 
 @lru_cache(maxsize=2**14)
@@ -33,19 +33,21 @@ def peak_activations(load: Load, stages: int, chunks: int, schedule: Schedule) -
     in_last = (chunks - 1) * schedule.group + 1
     in_first = in_last + (stages - 1) * (2 if chunks > 1 else 1)
     first, last = (_kept(load, stages, chunks, schedule, it) for it in (in_first, in_last))
-    if not schedule.recomputed:
-        return max(first, last + load.logits) + load.recomputed
-    return max(first, last + load.logits) + load.whole_layer
+    swiglu, layers = schedule.recomputed
+    again = load.whole_layer if layers else load.recomputed + swiglu * load.swiglu
+    return max(first, last + load.logits) + again
 
 
 def _kept(load: Load, stages: int, chunks: int, schedule: Schedule, in_flight: int) -> float:
     """Return the peak of a rank whose forward passes are `in_flight` ahead of the backward ones."""
-    layers, freed = load.layers / chunks, load.kept / load.layers - load.layer_input
-    recomputed = (min(layers, max(0, schedule.recomputed - n * layers)) for n in range(chunks))
-    of_chunks = [load.kept / chunks - freed * count for count in recomputed]
+    layers, (swiglu, whole) = load.layers / chunks, schedule.recomputed
+    of_layer = load.kept / load.layers - swiglu * load.swiglu
+    counts = (min(layers, max(0, whole - chunk * layers)) for chunk in range(chunks))
+    of_chunks = [count * load.layer_input + (layers - count) * of_layer for count in counts]
     if of_chunks[0] == of_chunks[-1]:
         return min(in_flight, schedule.microbatches * chunks) * of_chunks[0]
-    count = int(min(schedule.microbatches, STEADY_GROUPS * schedule.group))
+    # Full groups keep most, so that the result also holds for any smaller step.
+    count = schedule.group * ceil(min(schedule.microbatches / schedule.group, STEADY_GROUPS))
     order = [chunk for _, chunk in forward_order(count, chunks, stages, schedule.group)]
     peak = kept = sum(of_chunks[chunk] for chunk in order[:in_flight])
     # Backward passes come in the same order, but count the virtual stages from the last.

@@ -13,6 +13,7 @@ from functools import lru_cache
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron_model import GuestSize, MegatronModel, load_of
+from everstep.elastic.protocol.gpu_memory import NOTHING, Recomputed
 from everstep.elastic.protocol.interleaving import Interleaving
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import Guest
@@ -23,6 +24,8 @@ SENT_GRADIENT_BYTES = 4
 """The bytes per gradient element that a guest sends. Gradients travel in float32."""
 NVLINK_BYTES = 350e9
 """The bytes per second that a GPU sends in a collective over NVLink, as NCCL does on H100s."""
+MEMORY_BYTES = 2.5e12
+"""The bytes per second that an elementwise kernel reads and writes on an H100."""
 RACK_GPUS = 72
 """The assumed size of an NVLink domain that spans several hosts."""
 
@@ -56,19 +59,28 @@ def interleaving_of(shape: JobShape, size: GuestSize | None, largest: int = 0) -
     return Interleaving(size.stages, size.stages if size.chunks > 1 else 0, largest)
 
 
-def pace(shape: JobShape, size: GuestSize | None, recomputed: int = 0) -> float:
-    """Return the time of a microbatch in a stage of a guest, or else of a full replica.
-
-    Each rank has so many `recomputed` layers, whose time is taken to spread evenly over the step.
-    """
+def pace(shape: JobShape, size: GuestSize | None, recomputed: Recomputed = NOTHING) -> float:
+    """Return the time of a microbatch in a stage of a guest, or else of a full replica."""
     rules = rules_of(shape)
     slowdown = rules.guest_slowdown if size else 1.0
     if (model := rules.model) is None or not (size or recomputed):
         return slowdown * shape.tensor / size.degree if size else 1.0
     layers, usual_layers = (load_of(model, shape.stages, it).layers for it in (size, None))
-    own = _seconds(model, bool(rules.fabrics), size, recomputed / layers)
+    own = _seconds(model, bool(rules.fabrics), size, recomputed.layers / layers, recomputed.swiglu)
     usual = _seconds(model, bool(rules.fabrics), None)
     return slowdown * max(1.0, own / usual) * layers / usual_layers
+
+
+def stall_time(shape: JobShape, size: GuestSize | None, recomputed: Recomputed) -> float:
+    """Return how long a pipeline waits in a step for its virtual stages with recomputed layers."""
+    if (model := rules_of(shape).model) is None or not recomputed.layers:
+        return 0.0
+    pipeline = size or shape
+    added = pace(shape, size, recomputed) - pace(shape, size, recomputed._replace(layers=0))
+    of_chunk = load_of(model, shape.stages, size).layers / pipeline.chunks
+    above_average = added * (min(1.0, of_chunk / recomputed.layers) - 1 / pipeline.chunks)
+    # The slowest passes cross all stages when the pipeline drains, and about once more before.
+    return 2 * (pipeline.stages - 1) * above_average
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
@@ -92,7 +104,11 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
 
 @lru_cache(maxsize=4096)
 def _seconds(
-    model: MegatronModel, has_racks: bool, guest: GuestSize | None, recomputed_share: float = 0.0
+    model: MegatronModel,
+    has_racks: bool,
+    guest: GuestSize | None,
+    recomputed_share: float = 0.0,
+    swiglu: bool = False,
 ) -> float:
     """Return the time per token of a `guest`, or else of a full replica, summed over all stages.
 
@@ -103,6 +119,9 @@ def _seconds(
     forwards = 1 + model.recomputed_share + recomputed_share
     # A backward pass multiplies twice as much as a forward pass, and sends as much.
     compute = (forwards + 2) * 2 * model.work(sizes) / model.flops
+    if swiglu:
+        # It reads two values and writes one, which is then copied.
+        compute += 5 * model.layers * sizes.ffn / sizes.tensor * model.weight_bytes / MEMORY_BYTES
     tensor = (forwards + 1) * _tensor_seconds(model, sizes, domain)
     is_flex = is_full and model.flex_dispatcher
     experts = (forwards + 1) * _dispatch_seconds(model, sizes, domain, is_flex)

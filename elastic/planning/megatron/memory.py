@@ -8,15 +8,15 @@ Flags alone predict a peak too roughly to rule a layout out, so the second limit
 the ranks have measured theirs (`MegatronRules.memory`). Until then the planner tries the fastest
 layout, and the controller falls back if that runs out of memory.
 
-Where the peak would not fit, a replica may recompute the activations of some layers.
+Where the peak would not fit, a replica may recompute some activations.
 
 `whole` is always the number of full replicas, and `guests` the number of guests.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import ceil, inf
 from typing import NamedTuple
@@ -30,7 +30,7 @@ from everstep.elastic.planning.megatron.guest_costs import (
     size_of,
 )
 from everstep.elastic.planning.megatron_model import GuestSize, Load, load_of
-from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
+from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, MemoryReading, Recomputed
 from everstep.elastic.protocol.plan import Plan
 
 STAGING_BYTES = 256 * 2**20
@@ -52,9 +52,9 @@ _UNMEASURED = MemoryProfile(total=inf, usable=inf)
 
 
 class Fit(NamedTuple):
-    """A number of recomputed layers, and the largest microbatch group that then fits."""
+    """What a replica recomputes, and the largest microbatch group that then fits."""
 
-    recomputed: int = 0
+    recomputed: Recomputed = NOTHING
     group: int = 0
 
 
@@ -79,7 +79,7 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     return f"with {what} and activations, the full replicas need {_above_gpu(peak, usable)}"
 
 
-def _lowest_peak(shape: JobShape, whole: int, recomputed: int) -> int:
+def _lowest_peak(shape: JobShape, whole: int, recomputed: Recomputed) -> int:
     """Return a low estimate of the peak without guests, or 0 if so many replicas are known to fit.
 
     A wrong refusal would stop the job, whereas a wrong attempt only costs restarts.
@@ -119,23 +119,26 @@ def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
 
 def whole_fits(shape: JobShape, whole: int, guests: int) -> list[Fit]:
     """Return the ways in which the full replicas can run, with the least recomputation first."""
-    most = _most_recomputed(shape) if whole < shape.replicas else 0
-    counts = range(whole_recomputation(shape, whole, guests), most + 1)
+    least = whole_recomputation(shape, whole, guests)
+    levels = [it for it in _levels(shape) if it >= least] if whole < shape.replicas else [NOTHING]
     largest = partial(largest_group, shape, whole, guests)
-    return _fits(counts, largest, shape.stages, _share(shape, shape.replicas))
+    return _fits(levels, largest, shape.stages, _share(shape, shape.replicas))
 
 
 def guest_fits(shape: JobShape, size: GuestSize) -> list[Fit]:
     """Return the ways in which a guest can run, with the least recomputation first."""
-    counts = range(guest_recomputation(shape, size), _most_recomputed(shape, size) + 1)
-    return _fits(counts, partial(largest_guest_group, shape, size), size.stages, size.stages)
+    least = guest_recomputation(shape, size)
+    levels = [it for it in _levels(shape, size) if it >= least]
+    return _fits(levels, partial(largest_guest_group, shape, size), size.stages, size.stages)
 
 
-def _fits(counts: range, largest: Callable[[int], int], stages: int, fewest: float) -> list[Fit]:
-    """Recompute more layers until any number of microbatches from `fewest` on needs no dummies."""
+def _fits(
+    levels: Sequence[Recomputed], largest: Callable[[Recomputed], int], stages: int, fewest: float
+) -> list[Fit]:
+    """Recompute more until any number of microbatches from `fewest` on needs no dummies."""
     enough = stages + ceil((stages - 1) / max(1, fewest // stages))
-    fits = [Fit(counts[0], largest(counts[0]))]
-    for recomputed in counts[1:]:
+    fits = [Fit(levels[0], largest(levels[0]))]
+    for recomputed in levels[1:]:
         if not 0 < fits[-1].group < enough or len(fits) == MOST_FITS:
             break
         if (group := largest(recomputed)) > fits[-1].group:
@@ -143,45 +146,47 @@ def _fits(counts: range, largest: Callable[[int], int], stages: int, fewest: flo
     return fits
 
 
-def whole_recomputation(shape: JobShape, whole: int, guests: int) -> int:
-    """Return the fewest layers that each rank of the full replicas must recompute."""
+def whole_recomputation(shape: JobShape, whole: int, guests: int) -> Recomputed:
+    """Return the least that the full replicas must recompute."""
     profile, peak = _profile(shape), partial(_peak_with, shape, whole, guests)
-    if whole >= shape.replicas or not (most := _most_recomputed(shape)):
-        return 0
-    if not guests and (whole >= (profile.replicas or inf) or peak(0) <= profile.total):
-        return 0
-    return _fewest_recomputed(peak, profile.usable, most)
+    if whole >= shape.replicas:
+        return NOTHING
+    if not guests and (whole >= (profile.replicas or inf) or peak(NOTHING) <= profile.total):
+        return NOTHING
+    return _least(_levels(shape), peak, profile.usable)
 
 
-def guest_recomputation(shape: JobShape, size: GuestSize) -> int:
-    """Return the fewest layers that each rank of a guest must recompute."""
-    peak = partial(guest_peak, shape, size, 0)
-    return _fewest_recomputed(peak, _profile(shape).usable, _most_recomputed(shape, size))
+def guest_recomputation(shape: JobShape, size: GuestSize) -> Recomputed:
+    """Return the least that a guest must recompute."""
+    return _least(_levels(shape, size), partial(guest_peak, shape, size, 0), _profile(shape).usable)
 
 
-def _fewest_recomputed(peak: Callable[[int], int], usable: float, most: int) -> int:
-    """Return the fewest layers with which the `peak` fits, or else those with the lowest."""
-    if not most or peak(0) <= usable:
-        return 0
-    if peak(1) <= usable:  # This is the usual answer, and a large job asks hundreds of times.
-        return 1
-    if peak(most) > usable:
-        return min(0, most, key=peak)
-    return bisect_left(range(most), True, key=lambda layers: peak(layers) <= usable)
+def _least(
+    levels: Sequence[Recomputed], peak: Callable[[Recomputed], int], usable: float
+) -> Recomputed:
+    """Return the first of the `levels` with which the `peak` fits, or else one that comes close."""
+    if len(levels) == 1 or peak(NOTHING) <= usable:
+        return NOTHING
+    if peak(levels[-1]) > usable:
+        return min(NOTHING, levels[-1], key=peak)
+    return next(level for level in levels[1:] if peak(level) <= usable)
 
 
-def _most_recomputed(shape: JobShape, size: GuestSize | None = None) -> int:
-    """Return how many layers a plan may have a rank of a guest, or of a full replica, recompute."""
+def _levels(shape: JobShape, size: GuestSize | None = None) -> list[Recomputed]:
+    """Return what a guest, or else a full replica, may recompute, from the cheapest on."""
     rules, model = rules_of(shape), rules_of(shape).model
     if model is None or rules.memory is None or rules.why_no_recomputation:
-        return 0
+        return [NOTHING]
     # The schedule that overlaps the experts' communication bypasses Megatron's recomputation.
     if model.recomputed_layers or (model.ep_overlap and size is None):
-        return 0
-    return _load(shape, size).layers
+        return [NOTHING]
+    levels = (Recomputed(model.can_free_swiglu, n) for n in range(_load(shape, size).layers + 1))
+    return [NOTHING, *filter(None, levels)]
 
 
-def largest_group(shape: JobShape, whole: int, guests: int = 0, recomputed: int = 0) -> int:
+def largest_group(
+    shape: JobShape, whole: int, guests: int = 0, recomputed: Recomputed = NOTHING
+) -> int:
     """Return the largest microbatch group that fits the full replicas (`Interleaving.largest`)."""
     groups, profile = _groups(shape, None), rules_of(shape).memory
     if profile is None or not groups:
@@ -199,7 +204,7 @@ def largest_group(shape: JobShape, whole: int, guests: int = 0, recomputed: int 
     return groups[bisect_right(groups, usable, key=activations) - 1]
 
 
-def largest_guest_group(shape: JobShape, size: GuestSize, recomputed: int = 0) -> int:
+def largest_guest_group(shape: JobShape, size: GuestSize, recomputed: Recomputed = NOTHING) -> int:
     """Return the largest microbatch group that fits a guest (`Interleaving.largest`)."""
     groups, profile = _groups(shape, size), rules_of(shape).memory
     if profile is not None:
@@ -246,18 +251,22 @@ def whole_peak(
 ) -> int:
     """Return a full replica's peak. Without a `schedule`, the full replicas run the whole batch."""
     if schedule is None:
-        return _peak_with(shape, whole, guests, 0)
+        return _peak_with(shape, whole, guests, NOTHING)
     activations = _measured(shape, _activations(shape, schedule))
     return round(_whole_at_rest(shape, whole, guests) + activations)
 
 
-def _peak_with(shape: JobShape, whole: int, guests: int, recomputed: int) -> int:
+def _peak_with(shape: JobShape, whole: int, guests: int, recomputed: Recomputed) -> int:
     largest = largest_group(shape, whole, guests, recomputed)
     schedule = _schedule(shape, _share(shape, whole), largest, recomputed)
-    return whole_peak(shape, whole, guests, schedule)
+    # With guests or a tolerance, a step may be smaller, and then have the script's larger group.
+    group = max(schedule.group, rules_of(shape).microbatch_group)
+    return whole_peak(shape, whole, guests, schedule._replace(group=group))
 
 
-def guest_peak(shape: JobShape, size: GuestSize, group: int = 0, recomputed: int = 0) -> int:
+def guest_peak(
+    shape: JobShape, size: GuestSize, group: int = 0, recomputed: Recomputed = NOTHING
+) -> int:
     """Return a guest's peak with this microbatch group, however many microbatches it runs."""
     profile, load = _profile(shape), _load(shape, size)
     per_parameter = profile.other_state / sum(_load(shape).parameters)
@@ -312,7 +321,9 @@ def _share(shape: JobShape, whole: int) -> float:
     return shape.global_batch_size / shape.micro_batch_size * rules_of(shape).context / whole
 
 
-def _schedule(shape: JobShape, microbatches: float, largest: int, recomputed: int) -> Schedule:
+def _schedule(
+    shape: JobShape, microbatches: float, largest: int, recomputed: Recomputed
+) -> Schedule:
     """Return how a replica runs its share of the microbatches, with groups up to `largest`."""
     interleaving = interleaving_of(shape, None, largest)
     count = interleaving.padded(ceil(microbatches))

@@ -20,7 +20,7 @@ from itertools import chain, zip_longest
 from operator import itemgetter
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.planning.explain import explain_change, explain_first_plan, few, recomputing
+from everstep.elastic.planning.explain import explain_change, explain_first_plan, few
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.choice import (
     MegatronChoice,
@@ -42,10 +42,12 @@ from everstep.elastic.planning.megatron.timing import Run
 from everstep.elastic.planning.placement import Choice, Row, layout_of
 from everstep.elastic.planning.planner import Planner, SizeRules, Slowness, idle_workers
 from everstep.elastic.planning.situation import Situation
+from everstep.elastic.protocol.gpu_memory import Recomputed
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
 from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
+from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout
 from everstep.ntp.layout.reshard_plan import ReshardPlan
 
@@ -395,7 +397,7 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
         if guest.stages:
             sizes += f" x PP{guest.stages}"
         work = _microbatches(guest.microbatches) + " each" * (count > 1)
-        return f"{who} as a guest at {sizes} with {work}{recomputing(guest.recomputed)}"
+        return f"{who} as a guest at {sizes} with {work}{_recomputing(guest.recomputed)}"
 
     if choice.guests:
         yield ", ".join(few(map(words, choice.guests)))
@@ -422,7 +424,14 @@ def _batch(shape: JobShape, choice: MegatronChoice) -> str:
 
 def _schedule(run: Run) -> str:
     groups = f" in groups of up to {run.group}" if run.group else ""
-    return groups + recomputing(run.recomputed)
+    return groups + _recomputing(run.recomputed)
+
+
+def _recomputing(recomputed: Recomputed) -> str:
+    parts = ["SwiGLU"] if recomputed.swiglu else []
+    if recomputed.layers:
+        parts.append(f"{counted(recomputed.layers, 'layer')} per GPU")
+    return f" (recomputing {' and '.join(parts)})" if parts else ""
 
 
 def _microbatches(count: int) -> str:

@@ -15,7 +15,7 @@ from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.plan import Plan
 
 
-def repeating(shape: JobShape, plan: Plan, earlier: Deferral, last: int) -> Plan:
+def repeating(plan: Plan, earlier: Deferral, last: int) -> Plan:
     """Give the steps of `plan` up to `last` the batches that they had in an `earlier` plan."""
     snapshots = plan.snapshots
     assert snapshots is not None
@@ -30,6 +30,6 @@ def has_room_to_repeat(shape: JobShape, plan: Plan, earlier: Deferral, step: int
     profile = rules_of(shape).memory
     if profile is None or earlier.at(step).caught_up <= plan.snapshots.caught_up:
         return True
-    repeats = repeating(shape, replace(plan, resume_step=step), earlier, step)
+    repeats = repeating(replace(plan, resume_step=step), earlier, step)
     (total, usual, _), (_, peak, _) = allocations(shape, plan), allocations(shape, repeats)
     return peak <= max(usual, total - (profile.total - profile.usable))

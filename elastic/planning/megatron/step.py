@@ -22,7 +22,13 @@ from everstep.elastic.planning.megatron.guest_costs import (
     guest_size,
     size_of,
 )
-from everstep.elastic.planning.megatron.memory import Fit, guest_fits, whole_fits
+from everstep.elastic.planning.megatron.guest_sizes import best_first
+from everstep.elastic.planning.megatron.memory import (
+    Fit,
+    guest_fits,
+    guest_memory_problem,
+    whole_fits,
+)
 from everstep.elastic.planning.megatron.module_choice import least_throughput
 from everstep.elastic.planning.megatron.timing import (
     ROUNDING,
@@ -193,7 +199,9 @@ def slowed_time(
         if size.gpus == together * shape.tensor * shape.stages:
             whole.append(slowest)
         else:
-            guests.append((size, slowest))
+            sizes = {size, size._replace(chunks=1)} if stages < shape.stages else {size}
+            fitting = [it for it in sorted(sizes) if not guest_memory_problem(shape, it)] or [size]
+            guests.append((best_first(shape, len(rows) - len(group), fitting)[0], slowest))
     step = plan_step(shape, len(whole) * together, [size for size, _ in guests])
     slowed = (run.time * slow for run, (_, slow) in zip(step.guests, guests, strict=True))
     return max([step.whole.time * max(whole), *slowed]) / step.time / step.throughput

@@ -12,9 +12,15 @@ from typing import NamedTuple
 
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import interleaving_of, pace, transfer_time
+from everstep.elastic.planning.megatron.guest_costs import (
+    interleaving_of,
+    pace,
+    stall_time,
+    transfer_time,
+)
 from everstep.elastic.planning.megatron.memory import Fit
 from everstep.elastic.planning.megatron_model import GuestSize
+from everstep.elastic.protocol.gpu_memory import NOTHING, Recomputed
 from everstep.elastic.protocol.interleaving import Interleaving
 
 ROUNDING = 1e-9
@@ -29,13 +35,13 @@ class Run(NamedTuple):
     """These include dummy microbatches."""
     group: int = 0
     """The largest group of the interleaved schedule, or 0 for the usual one."""
-    recomputed: int = 0
+    recomputed: Recomputed = NOTHING
 
 
 class _Mode(NamedTuple):
-    """With so many `recomputed` layers, a step takes `fixed + pace * microbatches`."""
+    """With this recomputation, a step takes `fixed + pace * microbatches`."""
 
-    recomputed: int
+    recomputed: Recomputed
     pace: float
     fixed: float
     interleaving: Interleaving
@@ -97,4 +103,5 @@ def _mode(shape: JobShape, size: GuestSize | None, fit: Fit, transfers: float) -
     slowness = pace(shape, size, fit.recomputed)
     bubble = size.bubble if size else (shape.stages - 1) / shape.chunks
     interleaving = interleaving_of(shape, size, fit.group)
-    return _Mode(fit.recomputed, slowness, slowness * bubble + transfers, interleaving)
+    fixed = slowness * bubble + stall_time(shape, size, fit.recomputed) + transfers
+    return _Mode(fit.recomputed, slowness, fixed, interleaving)

@@ -139,6 +139,8 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     """The samples by which a step exceeds that batch when it catches up."""
     recomputed_layers: int | UnsetType = UNSET
     """The most layers that a rank recomputes to fit into memory, beyond the script's settings."""
+    recomputes_swiglu: bool | UnsetType = UNSET
+    """Whether ranks also recompute the activation functions of their MLPs."""
 
 
 class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):

@@ -6,6 +6,7 @@ import pytest
 
 from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, check_like_stock, shorten_messages
 from tests.gpu.megatron_loop.jobs import kill, run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
 
 # The large matrices must outweigh what the estimate leaves out. A high learning rate would shift
 # the experts' load from step to step.
@@ -94,23 +95,27 @@ def test_a_guest_recomputes_activations_to_fit_and_trains_as_stock_megatron(stoc
     # At TP1, the guest has twice the activations.
     total = int(1.5 * max(rank.peak_bytes for rank in reference.ranks))
     job, plan = lose_a_gpu(tmp_path, *flags, total=total)
-    assert plan["guests"] and plan["recomputed_layers"], plan
+    assert plan["guests"] and plan["recomputes_swiglu"] and plan["recomputed_layers"], plan
     print(f"guest, expected: {plan['expected_guest_peak_bytes']}, reached: {guest_peak(job)}")
     assert guest_peak(job) < 1.05 * plan["expected_guest_peak_bytes"]
     check_like_stock(job, reference)
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize("more", ["", SELECTIVE], ids=["dense", "experts"])
-def test_on_small_gpus_recomputation_makes_room_for_a_larger_group(tmp_path, more):
+@pytest.mark.parametrize(
+    ("more", "what"),
+    [("", "SwiGLU"), (LOCAL_LAYERS, "SwiGLU"), (SELECTIVE, "1 layer")],
+    ids=["dense", "local layers", "experts"],
+)
+def test_on_small_gpus_recomputation_makes_room_for_a_larger_group(tmp_path, more, what):
     """Dropout is on, and recomputation must not change a bit."""
     settings = ["cluster.return_timeout_seconds=1", "megatron.damaged_replicas=drop"]
     flags = INTERLEAVED, more, "--hidden-dropout 0.1"
     large, plan = lose_a_gpu(tmp_path / "large", *flags, gpus=6, settings=settings)
-    assert "in groups of up to 3" in plan["reason"] and "recomputed_layers" not in plan
+    assert "in groups of up to 3" in plan["reason"] and "recomputing" not in plan["reason"]
     total = check_forecast(large, plan) - 1
     small, plan = lose_a_gpu(tmp_path / "small", *flags, gpus=6, settings=settings, total=total)
-    assert "in groups of up to 3 (recomputing 1 layer" in plan["reason"]
+    assert f"in groups of up to 3 (recomputing {what}" in plan["reason"]
     reached = max(rank.peak_bytes for rank in small.ranks.ranks)
     print(f"with recomputation, expected: {plan['expected_peak_bytes']}, reached: {reached}")
     assert reached < min(total, 1.05 * plan["expected_peak_bytes"])

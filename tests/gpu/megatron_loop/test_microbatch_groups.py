@@ -21,18 +21,18 @@ DROPPING = {**OPTIONS, "settings": ["megatron.damaged_replicas=drop"]}
 
 def record_schedules(folder):
     """A patch: ranks write down the microbatch groups of each schedule that they run."""
-    from everstep.trainer.megatron_loop.adapter.fewer_replicas import fitting
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas import groups
 
-    forward_order = fitting.forward_order
+    forward_order = groups.forward_order
 
     def recording(*given):
         order = forward_order(*given)
-        groups = [len([*passes]) for chunk, passes in groupby(order, itemgetter(1)) if chunk == 0]
+        sizes = [len([*passes]) for chunk, passes in groupby(order, itemgetter(1)) if chunk == 0]
         with (folder / "schedules").open("a") as file:
-            file.write(f"{groups}\n")
+            file.write(f"{sizes}\n")
         return order
 
-    fitting.forward_order = recording
+    groups.forward_order = recording
 
 
 def last_schedules(job):

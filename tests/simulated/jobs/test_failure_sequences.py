@@ -42,9 +42,9 @@ def activations(shape, pipeline, load, microbatches, group, recomputed):
     stages, chunks, order = pipeline.stages, pipeline.chunks, []
     for size in groups(stages, microbatches, group) if chunks > 1 else [microbatches]:
         order += [chunk for chunk in range(chunks) for _ in range(size)]
-    layers = [load.layer_input] * recomputed + [load.kept / load.layers] * (
-        load.layers - recomputed
-    )
+    swiglu, whole = recomputed
+    others = load.kept / load.layers - swiglu * load.swiglu
+    layers = [load.layer_input] * whole + [others] * (load.layers - whole)
     slivers = [layer / chunks for layer in layers for _ in range(chunks)]
     of_chunks, peak = list(map(sum, pieces(slivers, load.layers))), 0
     added = [0, *accumulate(of_chunks[chunk] for chunk in order)]
@@ -53,7 +53,7 @@ def activations(shape, pipeline, load, microbatches, group, recomputed):
         warmup = 2 * later_stages + (chunks - 1) * group if chunks > 1 else later_stages
         kept = max(map(sub, added[min(warmup + 1, len(order)) :], freed))
         peak = max(peak, kept + load.logits * (later_stages == 0))
-    return (peak + (load.whole_layer if recomputed else load.recomputed)) / shape.megatron.context
+    return (peak + (load.whole_layer if whole else load.recomputed)) / shape.megatron.context
 
 
 def groups(stages, microbatches, largest):
@@ -64,7 +64,7 @@ def groups(stages, microbatches, largest):
     return sizes if sum(sizes) == microbatches else None
 
 
-def full_peak(shape, replicas, guests=0, samples=0, group=0, recomputed=0):
+def full_peak(shape, replicas, guests=0, samples=0, group=0, recomputed=(False, 0)):
     """bfloat16 weights, float32 gradients, a shard of Adam's state, and the guests' messages."""
     rules, group = shape.megatron, group or shape.stages
     load = load_of(rules.model, shape.stages, None)
@@ -201,7 +201,7 @@ def test_no_plan_breaks_a_domain_or_exceeds_memory(seeds):
         (full_replicas, "capacity", lambda gpus, size: domains.capacity(gpus, 8), "not packed"),
         (choice, "whole_memory_problem", lambda *_: "", "full replicas exceed memory"),
         (guest_sizes, "guest_memory_problem", lambda *_: "", "a guest exceeds memory"),
-        (step, "whole_fits", lambda *_: [memory.Fit(0, 15)], "full replicas exceed memory"),
+        (step, "whole_fits", lambda *_: [memory.Fit(group=15)], "full replicas exceed memory"),
     ],
 )
 def test_planted_bugs_are_found(monkeypatch, owner, name, bug, problem):

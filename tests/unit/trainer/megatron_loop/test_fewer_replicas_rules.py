@@ -118,6 +118,13 @@ def test_a_run_ends_on_its_last_sample_and_never_lags_by_much():
         assert set(found[: -fewer - 1]) <= {20 - fewer, 20 + more}
 
 
+def test_no_step_defers_samples_to_steps_that_are_skipped():
+    plan = BatchPlan(
+        deferral=Deferral(TwoSizes(1, 1)), largest_batch=9, steps=4, left_out=(Range(3, 9),)
+    )
+    assert [plan.microbatches(9, *at) for at in enumerate((0, 8, 18, 27))] == [8, 10, 9, 9]
+
+
 def test_a_run_that_an_earlier_release_left_far_behind_catches_up_less_than_one_batch():
     found = batches(TwoSizes(1, 2), 200, first=107, consumed=107 * 38)
     assert (sum(found), max(found)) == (93 * 20 + 7, 22)

@@ -52,7 +52,7 @@ class BatchPlan:
 
     guests: Guests = Guests()
     fit: Fit = field(default_factory=Fit)
-    """The layers to recompute, and the limit for a microbatch group (0 keeps the script's)."""
+    """What to recompute, and the limit for a microbatch group (0 keeps the script's)."""
     catch_up_fit: Fit | None = None
     """What replaces `fit` in steps that are larger than usual."""
     deferral: Deferral = field(default_factory=Deferral)
@@ -72,7 +72,11 @@ class BatchPlan:
             return nominal
         # A run never lags by a whole batch. More is due to an earlier batch size or release.
         lag = (self.last_sample - consumed) // self.micro_batch_size % nominal
-        return nominal + self.deferral.at(step).change(lag, self.steps - step - 1)
+        skipped = (
+            range(it.start, min(it.stop, self.steps)) for it in self.left_out if it.start > step
+        )
+        later = self.steps - step - 1 - sum(map(len, skipped))
+        return nominal + self.deferral.at(step).change(lag, later)
 
 
 @dataclass(frozen=True, slots=True)

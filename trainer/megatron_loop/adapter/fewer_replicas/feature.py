@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import fitting, padding
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import groups, padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.varying_batches import VaryingBatches
@@ -29,7 +29,7 @@ _IN_STEPS = {
     f"{REDUCTIONS_END}?": padding.end_reductions,
     "megatron.core.rerun_state_machine:RerunDataIterator.__next__": padding.read_batch,
     f"{_SCHEDULES}:forward_step_calc_loss(num_microbatches)": padding.end_forward,
-    f"{_SCHEDULES}:get_schedule_table({_OF_TABLE})": fitting.schedule_table,
+    f"{_SCHEDULES}:get_schedule_table({_OF_TABLE})": groups.schedule_table,
     f"{_SCHEDULES}:backward_step(output_tensor)": padding.backward,
     f"{_SCHEDULES}:backward_step_multimodule(output_tensor)?": padding.backward,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,

@@ -77,9 +77,22 @@ def why_no_recomputation(settings: Any) -> str:
     flags = vars(settings)
     if flags.get("recompute_granularity") == "full":
         return "the script chooses its own layers, with --recompute-granularity full"
+    if flags.get("decoder_seq_length") or (flags.get("tokenizer_type") or "").startswith("Bert"):
+        return "the model is not a GPTModel"
     if flags.get("peft"):
         return "a recomputed layer gets no gradients behind a frozen embedding"
     return next(given_flags(flags, _NO_RECOMPUTATION), "")
+
+
+def keeps_swiglu(settings: Any) -> bool:
+    """Return whether recomputing the activation function of a gated MLP would free no memory.
+
+    With these settings, the backward pass keeps copies instead of the function's input or output.
+    """
+    flags = vars(settings)
+    is_fused = flags.get("bias_activation_fusion", flags.get("bias_swiglu_fusion"))
+    others = "fp8", "fp4", "activation_func_fp8_input_store", "use_transformer_engine_op_fuser"
+    return any(map(flags.get, others)) or bool(flags.get("add_bias_linear") and not is_fused)
 
 
 def _obstacles(args: dict[str, Any]) -> Iterator[str]:

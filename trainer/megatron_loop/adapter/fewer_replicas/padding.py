@@ -19,9 +19,10 @@ from unittest.mock import patch
 import torch
 
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, fitting
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, groups
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.recomputation import recomputing
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 
 _MARK = "everstep_is_padding"
@@ -124,8 +125,8 @@ class Padding:
         self.last_trained = replicas if trains else self.last_trained
         try:
             with (
-                fitting.grouped(chunks[0], group, replicas.stages),
-                fitting.recomputing(chunks, replicas.fit(full_count).recomputed),
+                groups.grouped(chunks[0], group, replicas.stages),
+                recomputing(chunks, replicas.fit(full_count).recomputed),
             ):
                 results = schedule(**named)
         finally:

@@ -124,9 +124,14 @@ def _shards(chunk: Any, key_copies: int, spans_stages: bool) -> Iterator[_Shard]
     model, reduced = unwrap_model(chunk), dict(_optimizer_shards(chunk))
     # With this, each layer, expert and half of a gated MLP is a tensor of its own.
     metadata = {"singleton_local_shards": True, "dp_cp_group": dense}
+    try:
+        entries = model.sharded_state_dict(metadata=metadata).values()
+    except AssertionError as error:
+        # Megatron refuses tied embeddings with multi-token prediction in a pipeline's last stage.
+        raise GuestUnfit("Megatron's sharded_state_dict rejects this model") from error
     saved = {
         _address(entry.data): entry
-        for entry in model.sharded_state_dict(metadata=metadata).values()
+        for entry in entries
         if isinstance(getattr(entry, "data", None), Tensor)
     }
     for name, parameter in model.named_parameters():

@@ -7,6 +7,7 @@ import pytest
 from megatron_cluster import Cluster
 from megatron_jobs import MegatronJob, llama
 
+from benchmarks.lib.megatron_losses import PublishedJob
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.memory import (
     STAGING_BYTES,
@@ -86,8 +87,8 @@ def test_a_larger_group_is_allowed_on_a_full_gpu_if_it_needs_less_than_dummy_mic
 @pytest.mark.parametrize(
     ("free", "words"),
     [
-        (8, r"a guest at TP7 with \d+ microbatches \(recomputing 2 layers per GPU\)"),
-        (0.9, r"per (full )?replica \(recomputing \d layers? per GPU\)"),
+        (8, r"a guest at TP7 with \d+ microbatches \(recomputing SwiGLU( and 1 layer per GPU)?\)"),
+        (0.9, r"per (full )?replica \(recomputing SwiGLU( and \d layers? per GPU)?\)"),
     ],
 )
 def test_recomputation_makes_room_for_what_would_not_fit(free, words):
@@ -100,6 +101,23 @@ def test_recomputation_makes_room_for_what_would_not_fit(free, words):
     assert not cluster.plan().snapshots.recomputed
 
 
+@pytest.mark.parametrize(
+    ("stages", "chunks", "group", "replicas", "batch", "layers", "room", "lost"),
+    [(8, 5, 8, 2, 32, 160, 1.06, (21, 46)), (4, 3, 8, 7, 448, 24, 1.0, (25, 30, 51, 58, 65))],
+)
+def test_full_replicas_fit_although_guests_change_their_groups(
+    stages, chunks, group, replicas, batch, layers, room, lost
+):
+    shape, _ = PublishedJob("llama-3.1-70b", 256).on_cluster()
+    model = replace(shape.megatron.model, layers=layers, keeps_swiglu=True)
+    shape = replace(shape, stages=stages, chunks=chunks, replicas=replicas, global_batch_size=batch)
+    shape = shape.with_megatron(model=model, microbatch_group=group, memory=None)
+    total = room * whole_peak(shape, replicas)
+    shape = shape.with_megatron(memory=MemoryProfile(total, total, replicas=replicas))
+    allocatable, peak, _ = allocations(shape, Cluster(shape, per_node=8).plan(*lost))
+    assert peak <= allocatable
+
+
 def test_a_reading_with_recomputation_does_not_show_that_the_job_fits_without():
     shape = measured(0.9).with_megatron(why_no_recomputation="", guests=None)
     plan = Cluster(shape, per_node=8).plan(0)
@@ -108,7 +126,7 @@ def test_a_reading_with_recomputation_does_not_show_that_the_job_fits_without():
     again = Cluster(shape.with_megatron(memory=profile_of(shape, plan, reading)), per_node=8).plan(
         0
     )
-    assert again.snapshots.recomputed == plan.snapshots.recomputed == 1
+    assert again.snapshots.recomputed == plan.snapshots.recomputed == (True, 0)
 
 
 def test_the_dry_run_warns_unless_spares_keep_the_layout():
