@@ -110,6 +110,8 @@ def test_a_guest_recomputes_activations_to_fit_and_trains_as_stock_megatron(stoc
 def test_on_small_gpus_recomputation_makes_room_for_a_larger_group(tmp_path, more, what):
     """Dropout is on, and recomputation must not change a bit."""
     settings = ["cluster.return_timeout_seconds=1", "megatron.damaged_replicas=drop"]
+    # On a fast GPU, such small matmuls would take no longer than SwiGLU.
+    settings.append("model.peak_flops=1e12")
     flags = INTERLEAVED, more, "--hidden-dropout 0.1"
     large, plan = lose_a_gpu(tmp_path / "large", *flags, gpus=6, settings=settings)
     assert "in groups of up to 3" in plan["reason"] and "recomputing" not in plan["reason"]

@@ -6,7 +6,7 @@ steps of different sizes can recompute different amounts.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from copy import copy
 from typing import Any
@@ -100,5 +100,11 @@ class _SwiGLU:
             return recomputed.new_empty(shape), None
 
         again = copy(self._mlp)
-        vars(again).update(linear_fc1=lambda _: first, linear_fc2=second)
+        vars(again).update(linear_fc1=_module(lambda _: first), linear_fc2=_module(second))
         type(again).forward(again, hidden)
+
+
+def _module(forward: Callable[[Tensor], object]) -> torch.nn.Module:
+    module = torch.nn.Module()
+    module.forward = forward
+    return module
