@@ -25,7 +25,8 @@ from everstep.elastic.simulation.answers import margin
 from everstep.elastic.simulation.failures import DAY, PRESETS, Poisson
 from everstep.elastic.simulation.scenario import Policy, Scenario
 from everstep.elastic.simulation.spares import Trials
-from everstep.trainer.config.file import load
+from everstep.trainer.config.file import load, merged, overridden
+from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
 
 SIZES = 64, 256, 1024, 2048, 4096, 16_384, 131_072
@@ -77,7 +78,10 @@ def main() -> None:
         progress(f"{gpus:,} GPUs")
         file = options.job or ROOT / f"configs/llama-3.1-{8 if gpus < 256 else 70}b.yaml"
         for cluster, batch in product(columns, ROWS):
-            job = _job(file, *SETTINGS[batch], *options.set)
+            try:
+                job = _job(file, *SETTINGS[batch], *options.set)
+            except ValueError as error:
+                parser.error(str(error))
             scenario = on_cluster(job, gpus, CLUSTERS[cluster], options.failures)
             column = columns[cluster].setdefault(scenario.shape.workers, {})
             # Whether spares run out depends on how long repairs overlap, which varies the most.
@@ -89,7 +93,11 @@ def main() -> None:
 
 @cache
 def _job(file: Path, *settings: str) -> Scenario:
-    return scenario_of(load(file, settings), spare_nodes=0, planner=False)
+    # The files in configs/ have no script, so they would refuse the settings of Megatron's loop.
+    config = load(file, [each for each in settings if not each.startswith("megatron.")])
+    tree = merged(config.megatron.model_dump(), overridden(settings).get("megatron", {}))
+    config = config.model_copy(update={"megatron": MegatronConfig.model_validate(tree)})
+    return scenario_of(config, spare_nodes=0, planner=False)
 
 
 def on_cluster(job: Scenario, gpus: int, source: Poisson, failures: int) -> Scenario:

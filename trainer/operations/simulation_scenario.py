@@ -194,6 +194,7 @@ def on_megatron(config: RunConfig) -> RunConfig:
     sizes["tp_overlap"] = parallel.sequence_parallel and not sizes["experts"]
     megatron = MegatronConfig.model_validate(
         {
+            **config.megatron.model_dump(include={"damaged_replicas", "network_gbps"}),
             "context": parallel.context,
             "replicas_together": parallel.ep_group,
             "neighbors": _DEEP_EP_RANKS * deep_ep,

@@ -157,7 +157,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         f"{source.share(Scope.JOB):.0%} end every rank, and the others take nodes.",
         "source": source.source,
         "batch": f"The drop and restart policies follow --batch {scenario.batch}. everstep may "
-        f"defer {shape.batch_tolerance:.0%} of the batch (train.batch_tolerance), or "
+        f"vary the batch by {shape.batch_tolerance:.0%} (train.batch_tolerance), or "
         f"{TOLERANCE:.0%} as {Policy.TOLERANT}.",
         "drop policy": "It works like torchft, but is not charged for slower steps or for a full "
         "optimizer state in each replica. The healthy nodes of dropped replicas form new replicas.",
