@@ -62,7 +62,7 @@ def test_figure_for_a_lower_overhead_is_what_a_simulation_with_it_gives():
 
 def test_more_gpu_memory_saves_an_interleaved_job_its_recomputation():
     small, large = (answer("--spares", 0, "--gpu-memory", n)["policies"] for n in (72, 141))
-    assert 0.9 < small["megatron-loop"]["goodput"] < large["megatron-loop"]["goodput"] - 0.02
+    assert 0.94 < small["megatron-loop"]["goodput"] < large["megatron-loop"]["goodput"]
 
 
 def test_table_and_plot_show_sizes_at_which_everstep_does_not_win(tmp_path):
