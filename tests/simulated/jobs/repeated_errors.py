@@ -2,7 +2,8 @@
 
 No plan fails more than twice for the same reason in new processes. The job takes another layout,
 waits, or saves and halts with the first real error. It quarantines no GPU for such an error. Only
-if the other layout ends for an unrelated reason may it return to the first, once, as a last resort.
+if the other layout ends for an unrelated reason may it return to the first, as a last resort. It
+may then keep trying for as long as it waits for other GPUs, and no longer.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class CrashingScript(Script):
         self._hits_all = rng.random() < 0.5
         self._crashed: dict[Member, Plan] = {}
         self._failed_in: dict[object, set[int]] = defaultdict(set)
+        self._failed_at: dict[int, float] = {}
         self._harmed: set[str] = set()
         self._hit: set[int] = set()
         """The generations that also failed for another reason."""
@@ -66,9 +68,17 @@ class CrashingScript(Script):
         failed = self._failed_in[len(gpus) if self.trouble == "layout" else gpus]
         failed.add(plan.generation)
         failed -= self._hit
+        self._failed_at.setdefault(plan.generation, self._world.clock.now)
         what = "a plan fails a third time for the same reason: generations %s, on %s"
-        most = 2 + (len(failed) > 2 and self._lost_other_layout(sorted(failed)[1], plan))
-        self._world.clock.check(len(failed) <= most, what, sorted(failed), gpus)
+        is_allowed = len(failed) <= 2 or self._is_last_resort(sorted(failed), plan)
+        self._world.clock.check(is_allowed, what, sorted(failed), gpus)
+
+    def _is_last_resort(self, failed: list[int], plan: Plan) -> bool:
+        """Whether the job had to return to the GPUs of `plan`, and was still waiting for others."""
+        world = self._world
+        patience = world.shape.return_seconds or world.limits.spawn_timeout_seconds
+        waited = self._failed_at[failed[-2]] - self._failed_at[failed[2]]
+        return waited < patience and self._lost_other_layout(failed[1], plan)
 
     def _lost_other_layout(self, since: int, plan: Plan) -> bool:
         """Whether a plan after generation `since` avoided a GPU of `plan`, and did not crash."""

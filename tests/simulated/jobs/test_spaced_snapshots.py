@@ -10,7 +10,6 @@ from guest_world import GuestWorld
 from in_place_world import InPlaceWorld
 from megatron_world import MegatronWorld
 from outage_run import OutageRun
-from repeated_errors import CrashingScript
 from scaling_world import ScaledMegatronWorld
 from spike_world import SpikeWorld
 from update_world import UpdateWorld
@@ -45,9 +44,6 @@ def test_no_state_is_lost_in_outages_and_terminations_for_all_seeds(monkeypatch)
         return plain(requests, reason, is_urgent=is_urgent)
 
     monkeypatch.setattr(SnapshotRequests, "_ask", ask)
-    # If a crash bans a GPU and the smaller layout then fails its check, the job keeps trying
-    # while it waits for other GPUs. The oracle knows no such wait, at any interval.
-    monkeypatch.setattr(CrashingScript, "is_wrong_under", lambda *_: False)
     for seed in seeds_with_intervals(monkeypatch):
         OutageRun(seed, "test_spaced_snapshots.py").run()
     assert len(SEEDS) < 40 or any(urgent)
