@@ -16,7 +16,7 @@ Values = dict[str, float | None]
 PANELS = {panel.title: panel for board in BOARDS for row in board.rows.values() for panel in row}
 LAG_SECONDS = 3.0
 """The controller reads the run's files once a second, and Prometheus scrapes it as often."""
-AGES = "Checkpoint age", "Snapshot age", "Time since the last committed step"
+AGES = "Checkpoint age", "Snapshot age", "Time since the last step"
 
 
 def check_panels(
@@ -57,11 +57,12 @@ def _expected(status: Status) -> Values:
     """Return each panel's value according to the status, or None if it should be empty."""
     assert status["ledger"] and status["last_commit_at"], "needs a run directory with steps"
     silence, protection = _now() - status["last_commit_at"], status["protection"]
+    newest = status["trained"] or {"step": status["step"], "at": status["last_commit_at"]}
     values = {
-        "Step": status["step"],
+        "Step": newest["step"],
         "Generation": status["generation"],
         "Goodput, last hour": status["goodput_last_hour"],
-        "Time since the last committed step": silence,
+        "Time since the last step": _now() - newest["at"],
         "Missing workers": len(status["vacant"]),
         "Replicas by TP degree": len(status["degrees"]),
         "Leading controllers": 1,
