@@ -47,6 +47,29 @@ def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
 
+def spike_in_plans(steps):
+    """A patch: each of these generations has a spike in one step, as on an unreliable GPU."""
+    from everstep.trainer.megatron_loop.watch.faults import RankFaults
+
+    def output_factor(self, step):
+        return 1e6 if steps.get(self._assignment.plan.generation) == step else 1.0
+
+    RankFaults.is_idle, RankFaults.output_factor = False, output_factor
+
+
+@pytest.mark.chaos
+def test_a_spike_on_the_way_from_the_snapshot_to_a_rerun_is_not_trained_on(tmp_path):
+    patches, settings = [partial(spike_in_plans, {1: 29, 2: 25})], with_policy("continue")
+    job = run_job(tmp_path, *FLAGS, "--train-iters 32", gpus=1, settings=settings, patches=patches)
+
+    assert [each[:3] for each in anomalies(job)] == [
+        (29, "undecided", "redo"),
+        (25, "undecided", "redo"),
+        (25, "transient", "continue"),
+    ], job.run.output
+    assert [line.get("spike_since") for line in job.run.steps] == [None] * 32
+
+
 @pytest.mark.chaos
 def test_without_a_policy_a_spike_right_after_a_requeue_is_reported_once(tmp_path):
     layout = "--fp16 --initial-loss-scale 16 --pipeline-model-parallel-size 2"

@@ -1,7 +1,7 @@
 """Carries out the `diagnosis` of a NaN or a spike, and reports it to the controller.
 
 To rerun a step, the ranks report the anomaly and wait. The controller replaces any suspect GPUs if
-it has others, and resumes from the snapshot before the step. The ranks then learn from
+it has others, and resumes from the last snapshot before the step. The ranks then learn from
 `Plan.pending_rerun` that the step is a rerun.
 """
 
@@ -107,10 +107,12 @@ class Reruns:
 
     def objection_to(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
         """Return why a step must be abandoned, if it must. Any thread may ask."""
-        plan = self._assignment.plan
-        # `step_logged` judges a repeated step, and earlier ranks have accepted those before it.
-        judged = plan.pending_rerun.step if plan.pending_rerun else -1
-        if reading.point.step <= max(judged, plan.resume_step - 1):
+        plan, step = self._assignment.plan, reading.point.step
+        # `step_logged` judges a repeated step. Those between the snapshot and it may go wrong anew.
+        if step < plan.resume_step or self._pending_at(step):
+            return None
+        # From a checkpoint, the way may lead through spikes that earlier ranks have accepted.
+        if plan.pending_rerun and step < plan.pending_rerun.step and not self._has_snapshot:
             return None
         return self._policy.at_first_sight(reading, can_repeat=can_repeat)
 
