@@ -128,13 +128,13 @@ class _Generation(NamedTuple):
 
     `size` is the number of replicas, or 0 in a job of fixed size. `defers` says whether a step may
     run a smaller batch and leave the remaining samples to the next step. On Megatron's loop, only
-    the steps with `varied` numbers of samples defer or catch up, unlike those of a ramp.
+    the steps whose samples lie within `varied` defer or catch up, unlike those of a ramp.
     """
 
     strength: Strength = Strength()
     size: int = 0
     defers: bool = False
-    varied: range = range(0)
+    varied: tuple[int, int] | None = None
 
 
 class _Workload(NamedTuple):
@@ -317,7 +317,7 @@ class TimeBreakdown:
                 last = self._commit_of(lines[-1])
                 # Stages and batch ramps never revert, so the steps between have this workload too.
                 is_alike = (last.workload, last.strength) == (before.workload, before.strength)
-                if is_alike and not self._generations.get(last.generation, _Generation()).varied:
+                if is_alike and not self._generations.get(line["generation"], _Generation()).varied:
                     self._settle_work(
                         [earlier.at for earlier in lines[index - 1 : -1]], before.strength
                     )
@@ -335,7 +335,7 @@ class TimeBreakdown:
         strength = Strength(1.0 if plan.throughput >= FULL else plan.throughput, share)
         size = plan.full_replicas or 0
         largest = batch + deferred + (plan.caught_up_samples or 0)
-        varied = range(batch, largest + 1) if deferred else range(0)
+        varied = (batch, largest) if deferred else None
         self._generations[plan.generation] = _Generation(strength, size, defers, varied)
         self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
@@ -359,7 +359,7 @@ class TimeBreakdown:
 
     def _commit_of(self, line: StepLine) -> _Commit:
         strength, size, defers, varied = self._generations.get(line["generation"], _Generation())
-        if varied and (samples := line.get("samples") or 0) in varied:
+        if varied and varied[0] <= (samples := line.get("samples") or 0) <= varied[1]:
             strength = strength._replace(share=samples / self._batch)
         elif varied:
             strength, defers = strength._replace(share=1.0), False

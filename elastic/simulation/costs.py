@@ -78,7 +78,7 @@ SOURCES = {
     "local_restart": "the same from a node-local checkpoint, which is assumed to load in 5 s",
     "rank_restart": "the same from a snapshot, without the imports",
     "in_place": "a recovery in which a warm rank joins the running ones; script_rerun, and a "
-    "communicator for each of its groups, growing above 16K GPUs as in FT-HSDP",
+    "communicator for each of its groups, growing with the job as in FT-HSDP",
     "cold_rank": f"what a rank adds to that if it must start CUDA ({1 - COMPILING:.0%}) and "
     "compile; TrainMover, 2.3 and 4.1",
     "fallback": "the share of those attempts that end in a restart of all ranks; assumed",
@@ -134,7 +134,9 @@ def costs_at(
     rerun = overrides.get("script_rerun", rank_scale * _WARM_SWAP)
     communicator = overrides.get("communicator", rank_scale * _COMMUNICATORS / RESTART_GROUPS)
     # In FT-HSDP, connecting all ranks takes 17 s on 16K GPUs, and 200 s on 98K.
-    in_place = rerun + groups * communicator + rank_scale * by_size(0, 200 - 17)
+    usual = _COMMUNICATORS / RESTART_GROUPS
+    job_wide = float(np.interp(gpus, (1024, 16_384, 98_304), (usual, 17, 200)))
+    in_place = rerun + groups * communicator + rank_scale * (job_wide - usual)
     parts_scale = overrides.get("in_place", in_place) / in_place if in_place else 0.0
     return Costs(
         step=(step := overrides.get("step", 10.0)),

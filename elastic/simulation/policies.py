@@ -275,7 +275,7 @@ class FullSizeRestarts(Restarts):
             self.restart, self.write = costs.local_restart, costs.local_write
         else:
             self.detect = costs.detection(costs.torchrun_timeout)
-            self.restart, self.interval = costs.requeue + costs.restart, scenario.megatron_interval
+            self.restart, self.interval = costs.requeue + costs.restart, scenario.torchrun_interval
 
     def _layout_with(self, replicas: int) -> Layout:
         return super()._layout_with(replicas) if replicas == self._shape.replicas else Layout()

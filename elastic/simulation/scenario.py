@@ -73,7 +73,8 @@ class Scenario:
     single_gpu_share: float | None = None  # implies live repairs
     costs: Mapping[str, float] = field(default_factory=dict)  # these replace the published costs
     interval: float | None = None  # seconds between checkpoints; None: each policy's own
-    megatron_interval: float = 1800.0  # also torchrun's; the other policies have the best one
+    megatron_interval: float = 1800.0
+    torchrun_interval: float | None = None  # None: the best one, as for the other peers
     batch: Batch = Batch.SHRINK
     lowest_degree: int = 1  # estimates count a smaller TP group as lost
     snapshots: bool = True  # whether Megatron's loop keeps snapshots in host memory

@@ -132,6 +132,9 @@ def scenario_of(
         scenario,
         costs={**_hang_costs(config, step), **scenario.costs},
         megatron_interval=min(_between_saves(config, step), scenario.days * DAY),
+        torchrun_interval=min(steps * step, scenario.days * DAY)
+        if (steps := config.checkpoint.every_steps)
+        else None,
     )
     if problem := why_not(scenario, Policy.RESTART):
         raise ValueError(

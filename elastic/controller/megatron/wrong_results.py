@@ -87,9 +87,11 @@ class WrongResults:
         match anomaly.remedy:
             case Remedy.REDO if not self._rollbacks.is_under_way:
                 # The same GPUs rerun a step after a transient error, or if a kept process may
-                # have caused it.
+                # have caused it. They also take the snapshot just before it, because others might
+                # reach the step with slightly different weights.
                 was_rerun = self._job.plans[anomaly.generation].pending_rerun is not None
-                may_blame = anomaly.is_open and (was_rerun or not self._policy.evidence.is_in_place)
+                is_unsure = self._policy.evidence.is_in_place or anomaly.is_between_snapshots
+                may_blame = anomaly.is_open and (was_rerun or not is_unsure)
                 suspects = anomaly.suspects if may_blame else ()
                 rerun = PendingRerun(anomaly.step, anomaly.kind, suspects, has_moved=False)
                 self._job.pending_reruns.order(rerun)

@@ -499,6 +499,8 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     """The first step that may be corrupt. A rollback must use the checkpoint of an earlier step."""
     has_stopped: bool = False
     """On Megatron's loop, whether the ranks are waiting to be killed, whatever the remedy is."""
+    is_between_snapshots: bool = False
+    """Whether a rerun on Megatron's loop must first repeat earlier steps."""
 
     @property
     def id(self) -> str:

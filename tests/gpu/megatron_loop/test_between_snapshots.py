@@ -140,11 +140,14 @@ def test_a_kill_after_a_save_is_recovered_from_host_memory(stock, tmp_path):
 def test_a_nan_is_rerun_from_an_older_snapshot_and_its_gpu_is_fenced(stock, tmp_path):
     job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=[wrong(30, 1, persistent=True)])
 
+    # By then the GPU fails every step. The spare starts from the very weights with which it has.
+    _, same_gpus, with_spare, *_ = (plan["resume_step"] for plan in job.entries("plan"))
+    assert same_gpus == with_spare < 25
     assert [each[:3] for each in anomalies(job)] == [
         (30, "undecided", "redo"),
-        (30, "persistent", "fence"),
+        (same_gpus, "undecided", "redo"),
+        (same_gpus, "persistent", "fence"),
     ]
-    assert job.entries("plan")[1]["resume_step"] < 25
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
 

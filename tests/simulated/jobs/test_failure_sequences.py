@@ -95,6 +95,8 @@ class Run:
         rules = replace(shape.megatron, memory=MemoryProfile(self.memory, self.memory))
         if not rules.neighbors and rng.random() < 0.5:  # --tp-comm-overlap
             rules = replace(rules, neighbors=shape.tensor, neighbors_share_host=not self.racks)
+        if seed % 5 == 0:  # Guests could hide a replica that was dropped needlessly.
+            rules = replace(rules, guests=None)
         self.shape = replace(shape, megatron=rules, batch_tolerance=rng.choice((0.0, 0.02)))
         self.block = max(shape.tensor, rules.neighbors)
         self.needs_host = not self.racks or rules.neighbors == shape.tensor == 4

@@ -408,6 +408,11 @@ class Steps:
             or (rerun is not None and rerun.step - 1 <= step <= rerun.step)
         )
 
+    def lacks_snapshot(self, step: int) -> bool:
+        """Return whether the job takes snapshots, but has none as new as `step`."""
+        are_on = self._snapshots is not None and self._snapshots.are_on
+        return are_on and self._schedule.newest < step
+
     def commit_now(self) -> None:
         """Wait until all ranks have a snapshot of the newest step. All ranks must call this."""
         self.commit_pending()

@@ -49,6 +49,9 @@ class Progress(Protocol):
     def newest_reading(self) -> Reading | None:
         """Wait for the loss of the newest step that is done."""
 
+    def lacks_snapshot(self, step: int) -> bool:
+        """Return whether the job takes snapshots, but has none as new as `step`."""
+
     def commit_pending(self) -> None:
         """Wait until all ranks have completed their pending in-memory snapshots."""
 
@@ -224,7 +227,7 @@ class Reruns:
     ) -> None:
         spec, generation = self._assignment.spec, self._assignment.plan.generation
         times = self._steps.step_began, spec.clock.now()
-        rest = sound_before, found.stops_ranks
+        rest = sound_before, found.stops_ranks, self._steps.lacks_snapshot(step - 1)
         self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))
 
 

@@ -151,7 +151,7 @@ def test_script_saves_at_its_own_interval_under_everstep_and_torchrun(job, steps
     saves = f"--set=checkpoint.every_steps={steps}", f"--set=checkpoint.every_seconds={timer}"
     found = answer("--cost", "step=10", *saves, job=job)["policies"]
     assert found["megatron-loop"]["checkpoint_interval"] == seconds
-    assert found["torchrun"]["checkpoint_interval"] == seconds
+    assert found["torchrun"]["checkpoint_interval"] == min(10 * steps, 30 * 86400)
 
 
 @pytest.mark.parametrize(

@@ -88,7 +88,7 @@ class _SwiGLU:
                 self._restore(*kept)
                 kept.clear()
 
-        output.register_hook(before_backward)  # type: ignore[no-untyped-call]
+        output.register_hook(before_backward)
 
     @torch.no_grad()
     def _restore(self, hidden: Tensor, first: object, activated: Tensor, shape: torch.Size) -> None:
