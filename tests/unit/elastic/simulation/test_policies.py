@@ -130,7 +130,9 @@ def test_job_lacks_its_cuda_graphs_only_while_it_is_shrunken(spares, speed):
 
 def test_torchrun_is_requeued_at_full_size_from_the_scripts_last_checkpoint():
     failure, costs = Failure(4000, 0, 8, 5000), {"restart": 300, "requeue": 100}
-    seconds = play(Policy.TORCHRUN, failure, spares=8, torchrun_timeout=600, **costs).seconds
+    seconds = play(
+        Policy.TORCHRUN, failure, spares=8, interval=1800, torchrun_timeout=600, **costs
+    ).seconds
     assert (seconds["restart"], seconds["redone"]) == (60 + 400, 4000 - 2 * 1800)
     assert play(Policy.TORCHRUN, failure, **costs).seconds["waiting"] == 5000
 
