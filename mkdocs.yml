@@ -41,6 +41,7 @@ nav:
       - torchrun.md
       - verify.md
       - forks.md
+      - launchers.md
       - workloads.md
       - fine-tuning.md
       - gpus.md
