@@ -202,7 +202,7 @@ def install():
             cudaProfilerStart=lambda: CudaError(0),
             cudaProfilerStop=lambda: CudaError(0),
         ),
-        # There are no CUDA graphs, and nothing listens to NVTX.
+        # graphs.py has the CUDA graphs, and nothing listens to NVTX.
         _CUDAGraph=type("_CUDAGraph", (), {}),
         _cuda_CUDAAllocator_AllocatorState=type("AllocatorState", (), {}),
         _set_cached_tensors_enabled=lambda _: None,
