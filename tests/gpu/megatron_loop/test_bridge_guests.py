@@ -81,11 +81,12 @@ def test_full_fine_tuning_continues_at_reduced_tp(stock, tmp_path):
     check_like_stock(job, stock(*given, ranks=4, **STOCK))
 
 
-def test_fp8_with_delayed_scaling_continues_at_reduced_tp(stock, tmp_path):
-    model = f"{JOB} model.vocab_size=128 model.kv_channels=16 train.micro_batch_size=2"
+@pytest.mark.parametrize("recipe", ["fp8_delayed_scaling", "mxfp8"])
+def test_a_quantized_recipe_continues_at_reduced_tp(stock, tmp_path, recipe):
+    model = f"{JOB} model.vocab_size=128 model.kv_channels=16 train.micro_batch_size=4"
     # Each TP degree would initialize other weights.
     first = stock(model, "train.train_iters=3", **STOCK).folder / "saved"
-    fp8 = "mixed_precision='bf16_with_fp8_delayed_scaling_mixed' train.global_batch_size=16"
+    fp8 = f"mixed_precision='bf16_with_{recipe}_mixed' train.global_batch_size=16"
     given = model, fp8, f"checkpoint.pretrained_checkpoint='{first}'"
     faults = [kill(2, "backward", 1)]
     job = run_recipe(tmp_path, *given, TP2, gpus=4, faults=faults, settings=SETTINGS)

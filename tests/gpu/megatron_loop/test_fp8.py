@@ -12,12 +12,17 @@ FP8 = f"""{SMALL} {TUNED} --global-batch-size 4 --micro-batch-size 1 --num-layer
 DELAYED = f"{FP8} --fp8-recipe delayed --fp8-amax-history-len 16 --fp8-amax-compute-algo max"
 CURRENT = f"{FP8} --fp8-recipe tensorwise"
 BLOCKWISE = f"{FP8} --fp8-recipe blockwise --ffn-hidden-size 256"
+MXFP8 = f"{FP8} --fp8-recipe mxfp8 --seq-length 32 --max-position-embeddings 32"
 GATHER = "--fp8-param-gather"
 PRECISION_AWARE = "--use-precision-aware-optimizer"
 JOBS = {
     "delayed": DELAYED,
     "current": CURRENT,
     "blockwise": BLOCKWISE,
+    "mxfp8": MXFP8,
+    # From 0.21 on, this implies --reuse-grad-buf-for-mxfp8-param-ag.
+    "mxfp8-gather": f"{MXFP8} {GATHER}",
+    "mxfp8-gather-no-overlap": f"{MXFP8} {GATHER}".replace("--overlap-param-gather", ""),
     "delayed-gather": f"{DELAYED} {GATHER}",
     "current-gather": f"{CURRENT} {GATHER}",
     "blockwise-gather": f"{BLOCKWISE} {GATHER}",

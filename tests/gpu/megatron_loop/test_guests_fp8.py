@@ -5,10 +5,8 @@ import torch
 
 from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, degrees, shorten_messages
 from tests.gpu.megatron_loop.jobs import kill, run_job
-from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED, samples
+from tests.gpu.megatron_loop.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, samples
 from tests.gpu.stock_megatron import results
-
-pytestmark = pytest.mark.chaos
 
 MARGIN = 3
 """The tolerance, as a multiple of the difference between two stock runs, which is itself noisy."""
@@ -22,6 +20,8 @@ HISTORY = "--fp8-amax-history-len 16 --fp8-amax-compute-algo max"
 BLOCKWISE = "--fp8-recipe blockwise --hidden-size 128 --kv-channels 64 --lr 0.002"
 TP3 = "--tensor-model-parallel-size 3 --num-attention-heads 3 --ffn-hidden-size 48 --seq-length 48"
 """Without FP8, each of a guest's two ranks would get 24 columns and tokens."""
+MXFP8 = f"--fp8-recipe mxfp8 --seq-length 64 {GATHER}"
+"""From 0.21 on, this implies --reuse-grad-buf-for-mxfp8-param-ag."""
 CASES = {
     "delayed, gathered": f"{HISTORY} {GATHER}",
     "delayed, defaults": "",
@@ -31,6 +31,9 @@ CASES = {
     "blockwise, gathered": f"{BLOCKWISE} {GATHER}",
     "precision-aware": f"{HISTORY} {GATHER} --use-precision-aware-optimizer --exp-avg-dtype bf16",
     "padded": f"{HISTORY} {GATHER} {TP3} --vocab-size 95",
+    "mxfp8": MXFP8,
+    "mxfp8, padded, frozen": f"""{MXFP8} {TP3} --vocab-size 95 --kv-channels 32 --seq-length 96
+        --ffn-hidden-size 96 --freeze linear_fc1""",
 }
 
 
@@ -59,6 +62,7 @@ def check_within_noise(job, stock, at_other_tp):
     assert not results.reports_beyond(stock, job.reports)
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("flags", CASES.values(), ids=CASES)
 def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
     tensor, options = 3 if TP3 in flags else 2, {"script": SCRIPT, "transformer_engine": True}
@@ -80,3 +84,40 @@ def test_an_fp8_job_continues_at_reduced_tp(stock, tmp_path, flags):
     at_tp1 = stock(flags, TP1, ranks=2, **options)
     check_within_noise(job, reference, at_tp1)
     assert samples(job) == samples(reference)
+
+
+STAGES = f"{JOB} {TP1} --fp8-format e4m3 {MXFP8} --pipeline-model-parallel-size 2"
+OVERLAP = "--overlap-param-gather"
+OF_EXPERTS = f"""{STAGES} {EXPERTS} --pipeline-model-parallel-size 1 --expert-model-parallel-size 2
+--moe-grouped-gemm --ffn-hidden-size 64 --num-layers 1"""
+
+
+def check_same_casts(job, stock):
+    """A guest with the same shards casts the same values, so only the order of sums differs."""
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert {entry["outcome"] for entry in job.entries("recovery_checked")} == {"verified"}
+    first = job.entries("plan")[-1]["resume_step"]
+    losses = [line["loss"] for line in job.run.steps]
+    assert losses[first] == pytest.approx(stock.losses[first], abs=1e-6)
+    # Some updated weights then round the other way. A step lowers the loss 40 times as much.
+    assert losses == pytest.approx(stock.losses, abs=1e-3)
+    norms = [step.grad_norm for step in stock.steps.values()]
+    assert [line["grad_norm"] for line in job.run.steps] == pytest.approx(norms, rel=1e-2)
+    assert not results.reports_beyond(stock, job.reports)
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        pytest.param(STAGES, id="fewer stages"),
+        pytest.param(STAGES.replace(OVERLAP, ""), id="no overlap", marks=pytest.mark.chaos),
+        pytest.param(OF_EXPERTS, id="reduced EP", marks=pytest.mark.chaos),
+    ],
+)
+def test_a_guest_at_the_same_tp_casts_the_same_mxfp8_weights(stock, tmp_path, flags):
+    flags += " --train-iters 5 --global-batch-size 4 --eval-interval 4"
+    options = {"script": SCRIPT, "transformer_engine": True}
+    faults = [kill(2, "forward", 1)]
+    job = run_job(tmp_path, flags, gpus=4, faults=faults, settings=SETTINGS, **options)
+    assert sum(map(sum, job.run.steps[-1]["degrees"])) == 3, job.run.output
+    check_same_casts(job, stock(flags, ranks=4, **options))

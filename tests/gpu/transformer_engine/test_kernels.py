@@ -155,5 +155,3 @@ def test_cross_entropy(te, smoothing, reduction):
 def test_what_is_absent_fails_with_its_name(te):
     with pytest.raises(NotImplementedError, match="has no qgelu"):
         te.ops.QGELU()(random(4, 16))
-    with pytest.raises(NotImplementedError, match="has no MXFP8Quantizer"):
-        te.MXFP8Quantizer(te.DType.kFloat8E4M3)(random(32, 32))

@@ -7,7 +7,7 @@ import torch
 
 from tests.emulator.forking import call
 
-RECIPES = "DelayedScaling", "Float8CurrentScaling", "Float8BlockScaling"
+RECIPES = "DelayedScaling", "Float8CurrentScaling", "Float8BlockScaling", "MXFP8BlockScaling"
 
 
 def random(*shape):
@@ -21,14 +21,14 @@ def train(recipe, *, has_fp8_weights=False, is_grouped=False):
     torch.manual_seed(0)
     with engine.quantized_model_init(has_fp8_weights, recipe):
         if is_grouped:
-            layer = engine.GroupedLinear(3, 256, 144, params_dtype=torch.bfloat16)
+            layer = engine.GroupedLinear(3, 256, 160, params_dtype=torch.bfloat16)
         else:
-            layer = engine.LayerNormLinear(256, 144, params_dtype=torch.bfloat16)
+            layer = engine.LayerNormLinear(256, 160, params_dtype=torch.bfloat16)
     for _ in range(3):
         layer.zero_grad()
         x = random(80, 2, 256).requires_grad_()
         with engine.autocast(recipe is not None, recipe=recipe):
-            y = layer(x, [16, 144, 0]) if is_grouped else layer(x)
+            y = layer(x, [32, 128, 0]) if is_grouped else layer(x)
         y.backward(random(*y.shape))
     return layer, (y, x.grad, (layer.weight1 if is_grouped else layer.weight).grad)
 

@@ -170,7 +170,7 @@ class GuestExchange(GuestCheck):
         """Tell reduced-TP replicas to run the step, and send them the weights asynchronously."""
         self._order(step)
         self._buffers.collect(self._state.loss_scale)
-        self._shards.dequantize()
+        self._shards.stage()
         self._weights.send()
         self._is_receiving = False
 

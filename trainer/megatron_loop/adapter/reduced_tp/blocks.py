@@ -40,7 +40,8 @@ class _Shard:
 
     `copies` is the number of data-parallel ranks that hold the same `elements`, and `copy` is this
     rank's index among them. `is_main` is true if no lower tensor-parallel rank has the same
-    elements, and no earlier stage on the same link.
+    elements, and no earlier stage on the same link. If there is a `master`, it has the values to
+    send for the `elements`.
     """
 
     parameter: nn.Parameter
@@ -49,6 +50,13 @@ class _Shard:
     copy: int
     copies: int
     is_main: bool
+    master: Tensor | None
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether the weights are converted to the model's dtype in each step, to be sent."""
+        is_converted = self.master is not None or fp8.is_quantized(self.parameter)
+        return self.parameter.requires_grad and is_converted
 
     def held(self, elements: range, of_gradient: bool) -> Iterator[Held]:
         values = self._values(of_gradient).detach()
@@ -65,9 +73,9 @@ class _Shard:
         parameter: Any = self.parameter
         if of_gradient:
             return parameter.main_grad
-        if not fp8.is_quantized(parameter):
-            return parameter
-        return fp8.staging_area(parameter) if parameter.requires_grad else parameter.dequantize()
+        if self.is_staged:
+            return fp8.staging_area(parameter)
+        return parameter.dequantize() if fp8.is_quantized(parameter) else parameter
 
 
 class Shards:
@@ -79,19 +87,20 @@ class Shards:
 
     def __init__(self, model: Sequence[Any], key_copies: int = 1, *, spans_stages: bool) -> None:
         self._shards = [it for chunk in model for it in _shards(chunk, key_copies, spans_stages)]
-        sent = (shard.parameter for shard in self._shards if shard.is_main and shard.elements)
-        self._staged = [
-            (it, fp8.staging_area(it)) for it in sent if it.requires_grad and fp8.is_quantized(it)
-        ]
+        sent = (shard for shard in self._shards if shard.is_main and shard.elements)
+        self._staged = [(it, fp8.staging_area(it.parameter)) for it in sent if it.is_staged]
 
     @torch.no_grad()
-    def dequantize(self) -> None:
-        """Update the slices that `given` has returned for FP8 weights. Call it between steps.
+    def stage(self) -> None:
+        """Update the slices that `given` has returned for staged weights. Call it between steps.
 
         This rank's optimizer shard is current even before Megatron has gathered the others.
         """
-        for parameter, area in self._staged:
-            area.copy_(parameter.dequantize())
+        for shard, area in self._staged:
+            if shard.master is None:
+                area.copy_(shard.parameter.dequantize())
+            else:
+                area.view(-1)[shard.elements.start : shard.elements.stop].copy_(shard.master)
 
     def taken(self, *, trained: bool = True, of_gradient: bool = False) -> list[Held]:
         """Return the slices of the `trained` or the frozen parameters that this rank receives."""
@@ -146,7 +155,8 @@ def _shards(chunk: Any, key_copies: int, spans_stages: bool) -> Iterator[_Shard]
         elements, parts = reduced.get(parameter, (range(parameter.numel()), 1))
         copy, copies = group.rank() // parts, group.size() // parts
         is_main = not (is_tensor_copy or (is_tied_copy and spans_stages))
-        yield _Shard(parameter, rows, elements, copy, copies, is_main)
+        master = fp8.master_shard(parameter, chunk.ddp_config)
+        yield _Shard(parameter, rows, elements, copy, copies, is_main, master)
 
 
 def _address(weight: Tensor) -> int:

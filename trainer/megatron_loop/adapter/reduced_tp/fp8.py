@@ -14,6 +14,14 @@ from torch import Tensor
 
 _BLOCKS: Final = {"mxfp8": 32, "blockwise": 128}
 """The number of rows or columns that share a scale, by recipe."""
+_OFF_IN_GUESTS: Final = (
+    "fp8_param_gather",
+    "fp8_param",
+    "reuse_grad_buf_for_mxfp8_param_ag",
+    # FP8 attention keeps an amax history even with current scaling.
+    "fp8_dot_product_attention",
+    "fp8_multi_head_attention",
+)
 
 
 def alignment(flags: Mapping[str, Any]) -> int:
@@ -23,9 +31,7 @@ def alignment(flags: Mapping[str, Any]) -> int:
 
 def guest_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values that a guest changes in Megatron's arguments, or in one of its configs."""
-    # FP8 attention keeps an amax history even with current scaling.
-    off = "fp8_param_gather", "fp8_param", "fp8_dot_product_attention", "fp8_multi_head_attention"
-    changed: dict[str, Any] = {name: False for name in off if flags.get(name)}
+    changed: dict[str, Any] = {name: False for name in _OFF_IN_GUESTS if flags.get(name)}
     if flags.get("fp8") and flags.get("fp8_recipe") == "delayed":
         # An empty history gives scales of 1, at which small gradients become zero.
         changed["fp8_recipe"] = "tensorwise"
@@ -39,8 +45,18 @@ def is_quantized(tensor: Tensor) -> bool:
     return bool(is_float8tensor(tensor))
 
 
+def master_shard(parameter: Tensor, ddp_config: Any) -> Tensor | None:
+    """Return this rank's master weights of `parameter`, if a guest must get them in its place.
+
+    MXFP8 rounds rows and columns separately, so neither gives the other. And with an overlapped
+    gather, such a job updates even its unquantized parameters only during the next step.
+    """
+    is_needed = getattr(ddp_config, "reuse_grad_buf_for_mxfp8_param_ag", False)
+    return getattr(parameter, "main_param", None) if is_needed else None
+
+
 def staging_area(parameter: Any) -> Tensor:
-    """Return the tensor from which a trained FP8 `parameter` is sent, once it is dequantized.
+    """Return the tensor from which a trained `parameter` is sent, if it needs a conversion.
 
     This is the memory of its gradient, which is unused from the optimizer step until the next
     `train_step` zeroes it.

@@ -17,6 +17,7 @@ from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 
 _NOT_GPT = "builds a model that is not a GPTModel"
+_GROUPED = "keeps all experts in one matrix, which a guest cannot reshard"
 _INTERLEAVED = "interleaves the columns of an MLP, which a guest would shard incorrectly"
 
 # The arguments that forbid guests, with the reasons. Not every version has all of them.
@@ -24,11 +25,11 @@ _FLAGS = {
     "hybrid_layer_pattern": _NOT_GPT,
     "hybrid_override_pattern": _NOT_GPT,
     "use_legacy_models": _NOT_GPT,
-    "moe_use_legacy_grouped_gemm": "keeps all experts in one matrix, which a guest cannot reshard",
+    "moe_use_legacy_grouped_gemm": _GROUPED,
+    "moe_single_grouped_weight": _GROUPED,
     "decoder_seq_length": "is for T5 and vision-language models, which are not GPTModels",
     "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
     "use_megatron_fsdp": "leaves no rank with unsharded weights to send to a guest",
-    "reuse_grad_buf_for_mxfp8_param_ag": "updates the weights too late to send them to a guest",
     "fp4_param_gather": "keeps weights in a form that cannot be resharded",
     "qk_clip": "would miss the attention logits of a guest's samples",
     "save_wgrads_interval": "would save gradients that lack a guest's part",
