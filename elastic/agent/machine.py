@@ -50,6 +50,7 @@ from everstep.elastic.protocol.messages import (
     AgentRecord,
     Anomaly,
     CheckpointRefused,
+    CommandWatched,
     ComponentFault,
     ConnectionLost,
     DrainRequested,
@@ -80,6 +81,7 @@ from everstep.elastic.protocol.messages import (
     Ready,
     RecoveryChecked,
     RemoveOld,
+    ResumeChosen,
     RollbackRequested,
     SaveFailed,
     SaveRequested,
@@ -593,7 +595,7 @@ class AgentMachine:
                 return self._add_report(member, message)
             case ProfileProgress() | RecoveryChecked() | StepTrained():
                 return self._add_report(member, message)
-            case RankStarted() | InPlaceFailed() | WarmedUp():
+            case RankStarted() | InPlaceFailed() | WarmedUp() | ResumeChosen() | CommandWatched():
                 return self._add_report(member, message)
             case Finalized(tier=Tier.LOCAL):
                 return [events.LookAtDisk()]

@@ -15,6 +15,7 @@ from everstep.elastic.agent.thinning import thinned
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
+    CommandWatched,
     ConnectionLost,
     FaultFired,
     Finalized,
@@ -137,6 +138,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, refused=report)
         case ScriptEnded() | ScriptRaised():
             return replace(status, script=report)
+        case CommandWatched():
+            return replace(status, watched=report)
         case GuestsRefused():
             return replace(status, guests_refused=report)
         case RecoveryChecked():

@@ -45,7 +45,12 @@ class HealthConfig(Settings):
     waiting and is not killed."""
     stopped_timeout_seconds: Seconds = 0.5
     """Seconds that a worker may be stopped, by SIGSTOP or a debugger, before it is killed as hung.
-    """
+    For a command without hooks, this applies to each of its processes."""
+    silence_timeout_seconds: Seconds | None = None
+    """Seconds without output from any rank after which a command without hooks is restarted as hung
+    (docs/launchers.md). Allow for its start, saves and evaluations. If null, the job only warns,
+    after ten minutes or health.progress_initial_seconds, whichever is shorter. A job with hooks
+    ignores this setting, because it watches the steps."""
     progress_floor_seconds: Seconds = 10.0
     """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,
     may always take this long, not counting waits for other workers. All workers may also wait for
@@ -176,6 +181,11 @@ class HealthConfig(Settings):
     def pause_timeout_seconds(self) -> float:
         """The time that workers may take to finish the current step and then stop."""
         return self.collective_timeout_seconds + self.quiesce_timeout_seconds
+
+    @property
+    def silent_seconds(self) -> float:
+        """The time without output after which a rank without hooks counts as silent."""
+        return self.silence_timeout_seconds or min(600.0, self.progress_initial_seconds)
 
     @property
     def leave_seconds(self) -> float:

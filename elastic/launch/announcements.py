@@ -32,6 +32,7 @@ FLUSH_SECONDS = 3.0
 WARNINGS: dict[type[JournalEntry], str] = {
     failures.FailureEntry: "Failure",
     failures.HangEntry: "Hang",
+    job.CommandSilentEntry: "Hang",
     failures.QuarantinedEntry: "Quarantined",
     failures.RetryEntry: "KeepsFailing",
     failures.PodTroubleEntry: "PodNotRunning",

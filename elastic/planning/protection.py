@@ -27,7 +27,7 @@ class Level(StrEnum):
 
 
 _DESCRIPTIONS: Final = {
-    Level.RESTARTS: "restarts (a failure costs the steps since the script's last checkpoint)",
+    Level.RESTARTS: "restarts (a failure costs every step that is not loaded from a checkpoint)",
     Level.SNAPSHOTS: "snapshots (a failure costs few steps, but a lost GPU needs a spare)",
     Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs few steps, and its replica is dropped)",
     Level.REDUCED_TP: "reduced TP (a lost GPU costs few steps, and its replica can continue)",

@@ -192,14 +192,20 @@ class ModuleConfig(Settings):
 class MegatronConfig(Settings):
     """The settings of a job on Megatron's loop (docs/fault-tolerance.md).
 
-    You may set `protection`, `recovery`, `snapshots`, `max_snapshot_overhead`, `damaged_replicas`
-    and `network_gbps`. `everstep megatron` derives the others from the script's flags.
+    You may set `protection`, `recovery`, `snapshots`, `max_snapshot_overhead`, `damaged_replicas`,
+    `network_gbps` and `resume_arguments`. `everstep megatron` derives the others from the script's
+    flags.
     """
 
     protection: Literal["auto", "restarts", "trusted"] = "auto"
     """How everstep chooses the level of protection (docs/forks.md). With `auto`, a sign of trouble
     or a failed check lowers the level, and with `trusted` it only causes a warning. With
     `restarts`, everstep neither reads nor hooks the script, and only restarts it."""
+    resume_arguments: Text | None = None
+    """Arguments that are appended to a command without hooks, so that it resumes
+    (docs/launchers.md). `{newest:PATTERN:FILE}` stands for the checkpoint with the highest number
+    that matches the glob PATTERN and contains FILE. With it, every start that finds a checkpoint
+    gets the arguments. Without it, every start but the run's first does."""
     recovery: Literal["auto", "restart"] = "auto"
     """What happens to healthy ranks in a recovery (docs/in-place.md). With `auto`, they keep their
     processes, compiled kernels and intact communicators where they can, and spares warm up. With

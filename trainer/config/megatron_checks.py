@@ -8,6 +8,7 @@ from typing import Final
 
 from everstep.elastic.config.base import Settings
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
+from everstep.trainer.config.resume_arguments import ResumeArguments
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
 
@@ -41,12 +42,27 @@ def megatron_problems(config: RunConfig) -> Iterator[str]:
             "it with `everstep megatron --dry-run --set megatron.protection=restarts`."
         )
     yield from _skip_problems(config)
+    yield from _resume_problems(config)
     if megatron.why_no_hooks and checkpoint.is_on:
         yield "checkpoint: At the level `restarts`, only the script saves. Remove the interval."
         return
     is_save = "://" in checkpoint.location or Path(checkpoint.location).is_absolute()
     if checkpoint.is_on and not is_save:
         yield "checkpoint: Megatron saves no checkpoints without --save. Give --save to the script."
+
+
+def _resume_problems(config: RunConfig) -> Iterator[str]:
+    if (arguments := config.megatron.resume_arguments) is None:
+        return
+    if not config.megatron.why_no_hooks:
+        yield (
+            "megatron.resume_arguments: everstep follows this script's steps, and chooses itself "
+            "what it loads. Remove the setting."
+        )
+    try:
+        ResumeArguments.parse(arguments)
+    except ValueError as error:
+        yield f"megatron.resume_arguments: {error}."
 
 
 def _skip_problems(config: RunConfig) -> Iterator[str]:

@@ -177,6 +177,7 @@ _OTHERS: Final = {
         Scope(Kind.MEGATRON),
     ),
     "megatron.protection": Scope(Kind.MEGATRON),
+    "megatron.resume_arguments": Scope(Kind.MEGATRON),
     "megatron.recovery": Scope(Kind.MEGATRON),
     "megatron.warm_up": Scope(Kind.MEGATRON),
     "megatron.snapshots": Scope(Kind.MEGATRON),
@@ -199,6 +200,7 @@ _OTHERS: Final = {
     "rerun.tolerance": Scope(Kind.EVERSTEP, "Megatron has its own reruns (`--rerun-mode`)."),
     "rerun.max_skips": Scope(Kind.MEGATRON),
     "sdc.*": Scope(Kind.EVERSTEP),
+    "health.silence_timeout_seconds": Scope(Kind.MEGATRON),
     "health.callback_timeout_seconds": Scope(Kind.EVERSTEP),
     "*": Scope(Kind.BOTH),
 }

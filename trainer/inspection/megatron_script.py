@@ -193,8 +193,8 @@ def _after_error(script: Script, error: BaseException, notes: list[str]) -> Flag
     save, load = (_absolute(getattr(args, name, None)) for name in ("save", "load"))
     if args is not None and not (save and is_same_folder(load, save)):
         flags.notes.append(
-            "WARNING: A restart repeats the command unchanged, so it loses all steps unless --save "
-            "and --load name the same directory."
+            "WARNING: A restart loses all steps unless --save and --load name the same directory, "
+            "or megatron.resume_arguments names a checkpoint."
         )
     return msgspec.structs.replace(flags, own_save=save)
 

@@ -139,6 +139,11 @@ class _Jobs:
                 "cluster.spare_devices: torchrun has no spares. Remove this setting, and give only "
                 "the GPUs that train."
             )
+        if config.megatron.resume_arguments:
+            raise ValueError(
+                "megatron.resume_arguments: The runs would load your checkpoints instead of their "
+                "own. Remove this setting."
+            )
         saves = config.checkpoint
         if saves.is_on and not Path(saves.location).is_relative_to(orders.scratch):
             raise ValueError(

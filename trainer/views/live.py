@@ -27,6 +27,7 @@ from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
+from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointAlarmEntry,
@@ -44,6 +45,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
+    AttemptFailedEntry,
     BansEntry,
     ConnectionLostEntry,
     FailureEntry,
@@ -62,6 +64,7 @@ from everstep.elastic.protocol.journal.failures import (
 )
 from everstep.elastic.protocol.journal.job import (
     AgentsSilentEntry,
+    CommandSilentEntry,
     ControllerErrorEntry,
     DamagedFileEntry,
     FilesWrittenLateEntry,
@@ -69,6 +72,8 @@ from everstep.elastic.protocol.journal.job import (
     LastCheckpointAwaitedEntry,
     LateStartEntry,
     RestartEntry,
+    ResumeArgumentsEntry,
+    ResumeInDoubtEntry,
     SnapshotAwaitedEntry,
     StartEntry,
     WallClockSetEntry,
@@ -169,6 +174,12 @@ SENTENCES: dict[type[JournalEntry], str] = {
     ForkServerReadyEntry: "node{node} can start workers again",
     ScaleRefusedEntry: "A request to scale the job was refused: {reason}",
     ScaleRevertedEntry: "The job returns to its previous size of {wanted}: {reason}",
+    ResumeArgumentsEntry: "The command gets `{arguments}` in order to resume",
+    ResumeInDoubtEntry: "WARNING: {reason}",
+    CommandSilentEntry: (
+        "WARNING: No rank has printed anything for {seconds:g} s, so the command may hang. Set "
+        "health.silence_timeout_seconds to have such a command restarted"
+    ),
     LateStartEntry: "The job starts late: {reason}",
     DrainedEntry: "node{node} is drained and can be removed",
     PodTroubleEntry: "node{node} has no agent. The status of its pod is: {reason}",
@@ -518,6 +529,8 @@ def _sentence(entry: JournalEntry, loop: str) -> str | None:
                 Outcome.OLD_RESULT_SUSPECT,
             )
             return f"{'WARNING: ' * is_bad}The{str(entry).removeprefix('the')}"
+        case AttemptFailedEntry(kind=ErrorKind.HANG) if loop == RESTARTS:
+            return f"The command hung: {entry.error}"
         case ScriptErrorEntry() if loop == RESTARTS:
             return f"The command failed on {entry.member} with {entry.error}"
         case FailureEntry():

@@ -3,11 +3,15 @@
 The command runs untouched, so no step and no checkpoint is known. Every plan starts it again on the
 same number of GPUs, and the job is complete once it has exited with 0 on all of them. Only time
 tells progress from a crash loop: a command that ran for long is assumed to have trained.
+
+A stopped process is a hang. Silence may be a long save, and most ranks never print, so it is one
+only if all ranks are silent, and the user has said for how long they may be.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 
 from msgspec.structs import replace
@@ -29,15 +33,23 @@ from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import MegatronPlanner, Restart, State, plan_restart
 from everstep.elastic.planning.planner import Planner
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.attempts import Decision, Response
+from everstep.elastic.protocol.attempts import Decision, Error, ErrorKind, Response
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.job import HaltEntry, StillRunningEntry
+from everstep.elastic.protocol.journal.job import (
+    CommandSilentEntry,
+    HaltEntry,
+    ResumeArgumentsEntry,
+    ResumeInDoubtEntry,
+    StillRunningEntry,
+)
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
+    CommandWatched,
     Quiesce,
+    ResumeChosen,
     SaveRequested,
     ScriptEnded,
     ScriptRaised,
@@ -68,8 +80,9 @@ class RestartsJob(Job):
         self.policy = FailurePolicy(self, inputs.record)
         self._restrictions = Restrictions(self)
         self.errors = self.policy.evidence
-        self._error: ScriptRaised | None = None
-        """The first exit with an error under the latest plan."""
+        self._failure = ""
+        """The first exit with an error, or the first hang, under the latest plan."""
+        self._silent: set[Member] = set()
         self._ran_seconds = 0.0
         self._has_run = False
         """Whether the command has ever run for so long that it must have found its files."""
@@ -83,7 +96,11 @@ class RestartsJob(Job):
     # How the command ends.
 
     def record_report(self, note: LoopReport, now: float) -> list[Effect]:
-        """Record that the command has exited on one GPU, unless it was told to."""
+        """Record how the command starts, hangs or exits on one GPU, unless it was told to stop."""
+        if isinstance(note, ResumeChosen):
+            return [*_resume_entries(note)]
+        if isinstance(note, CommandWatched) and note.generation == self.generation:
+            return self._record_signs(note, now)
         if isinstance(note, ScriptEnded) and note.generation == self.generation:
             self._finished.add(note.member)
             if note.is_early and self.ending is None:
@@ -91,31 +108,56 @@ class RestartsJob(Job):
                 deadline = now + self.checkpoint_settings.grace_seconds
                 self.begin_ending("interrupted", "the command exited after a signal", -1, deadline)
         if isinstance(note, ScriptRaised) and note.generation == self.generation:
-            self._error = self._error or note
+            failure = f"the command failed on {note.member.device} with {note.error}"
+            self._failure = self._failure or failure
             has_run = self._has_run or now >= self.planned_at + self.limits.flap_window_seconds
             return self.errors.record_exception(note, now, has_run=has_run)
         return []
 
+    def _record_signs(self, note: CommandWatched, now: float) -> list[Effect]:
+        member, was_silent, limits = note.member, self._is_silent, self.limits
+        (self._silent.add if note.is_silent else self._silent.discard)(member)
+        if note.stopped_pid is not None:
+            text = (
+                f"process {note.stopped_pid} on {member.device} stopped (state T) for "
+                f"{duration(limits.stopped_timeout_seconds)} (health.stopped_timeout_seconds)"
+            )
+            self._record_hang(Error(ErrorKind.HANG, text, now, member, (member.device,)))
+        elif self._is_silent and not was_silent:
+            seconds = limits.silent_seconds
+            if limits.silence_timeout_seconds is None:
+                return [CommandSilentEntry(generation=note.generation, seconds=seconds)]
+            text = f"all ranks silent for {duration(seconds)} (health.silence_timeout_seconds)"
+            self._record_hang(Error(ErrorKind.HANG, text, now))
+        return []
+
+    @property
+    def _is_silent(self) -> bool:
+        return self._silent >= self.placed
+
+    def _record_hang(self, error: Error) -> None:
+        self.errors.add(error)
+        self._failure = self._failure or f"the command hangs, with {error.text}"
+
     def recall(
         self, statuses: Collection[WorkerStatus], journaled: Journaled, now: float
     ) -> list[Effect]:
-        """Restore when the command started and where it has exited, after a change of leader."""
+        """Restore when the command started and where it has exited or hangs, for a new leader."""
         starts = {
             it.generation: it.at for it in journaled.of(PlanEntry) if it.generation in self.plans
         }
         self.planned_at = starts.get(max(self.plans, default=0), now)
         spans = (later - start for start, later in pairwise(starts.values()))
         self._has_run = max(spans, default=0.0) >= self.limits.flap_window_seconds
-        reports = (status.script for status in statuses if status.script is not None)
+        reports = (it for status in statuses for it in (status.script, status.watched) if it)
         return [effect for report in reports for effect in self.record_report(report, now)]
 
     def complete_if_done(self, now: float) -> list[Effect]:
         """End the job if the command has succeeded everywhere, or restart it after an error."""
         if self.is_announced or self.ending is not None:
             return self.end_if_saved(now)
-        if self._error is not None:
-            where, error = self._error.member.device, self._error.error
-            return self.announce(f"the command failed on {where} with {error}", True, now)
+        if self._failure:
+            return self.announce(self._failure, True, now)
         if self._finished >= self.placed:
             return end(self.phases, "completed", "the command exited with 0 on every rank")
         return []
@@ -124,6 +166,9 @@ class RestartsJob(Job):
         """Begin waiting for the command to stop, and note for how long it has run."""
         if not self.is_announced:
             self._ran_seconds = now - self.planned_at
+            if self._is_silent:
+                # Otherwise a long timeout would make a hang at the start look like progress.
+                self._ran_seconds -= self.limits.silence_timeout_seconds or 0.0
             self._has_run |= self._ran_seconds >= self.limits.flap_window_seconds
         return super().quiesce(quiesce, now)
 
@@ -174,7 +219,8 @@ class RestartsJob(Job):
             return waits
         if isinstance(plan, NoPlan):
             return self._await_devices(len(situation.workers), now)
-        self._replacements, self._finished, self._error = Replacements(self), set(), None
+        self._replacements, self._failure = Replacements(self), ""
+        self._finished, self._silent = set(), set()
         self.policy.record_plan()
         return self._publish(replace(plan, reason=self._describe(plan)), now)
 
@@ -271,3 +317,11 @@ class RestartsJob(Job):
 
     def _with_update(self, plan: Plan, cause: str) -> tuple[Plan, list[Effect]]:
         return plan, []
+
+
+def _resume_entries(chosen: ResumeChosen) -> Iterator[JournalEntry]:
+    generation = chosen.generation
+    if chosen.warning:
+        yield ResumeInDoubtEntry(generation=generation, reason=chosen.warning)
+    if chosen.arguments:
+        yield ResumeArgumentsEntry(generation=generation, arguments=shlex.join(chosen.arguments))

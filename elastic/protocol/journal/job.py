@@ -98,6 +98,33 @@ class StillRunningEntry(JournalEntry, frozen=True, kw_only=True, tag="still_runn
     """The generation that started the command."""
 
 
+class ResumeArgumentsEntry(JournalEntry, frozen=True, kw_only=True, tag="resume_arguments"):
+    """A command without hooks starts with megatron.resume_arguments."""
+
+    generation: int
+    """The generation that starts the command."""
+    arguments: str
+    """The added arguments, quoted as for a shell."""
+
+
+class ResumeInDoubtEntry(JournalEntry, frozen=True, kw_only=True, tag="resume_in_doubt"):
+    """A command without hooks may not resume from the last checkpoint that it began to save."""
+
+    generation: int
+    """The generation that starts the command."""
+    reason: str
+    """What is missing: megatron.resume_arguments, any checkpoint, or a part of the newest."""
+
+
+class CommandSilentEntry(JournalEntry, frozen=True, kw_only=True, tag="command_silent"):
+    """No rank of a command without hooks prints anything, and the job leaves it running."""
+
+    generation: int
+    """The generation that started the command."""
+    seconds: float
+    """For how long all ranks have been silent."""
+
+
 class LateStartEntry(JournalEntry, frozen=True, kw_only=True, tag="late_start"):
     """Some workers were not ready in time, and the job starts with spares or with fewer GPUs."""
 

@@ -9,6 +9,7 @@ from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.worker_reports import (
     Anomaly,
     CheckpointRefused,
+    CommandWatched,
     ConnectionLost,
     FaultFired,
     Finalized,
@@ -248,6 +249,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     """On Megatron's loop, the latest reading of the worker's GPU, if it is the node's fullest."""
     in_place_failed: InPlaceFailed | None = None
     trained: StepTrained | None = None
+    watched: CommandWatched | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

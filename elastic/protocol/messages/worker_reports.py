@@ -388,6 +388,24 @@ class WarmedUp(msgspec.Struct, frozen=True, tag="WarmedUp", array_like=True):
     """The duration of the warm-up, or 0 if the process has been a rank."""
 
 
+class ResumeChosen(msgspec.Struct, frozen=True, tag="ResumeChosen", array_like=True):
+    """Rank 0's report of what it adds to a command without hooks, and why that may not resume."""
+
+    generation: int
+    member: Member
+    arguments: tuple[str, ...]
+    warning: str
+
+
+class CommandWatched(msgspec.Struct, frozen=True, tag="CommandWatched", array_like=True):
+    """A report that a command without hooks has begun or ceased to look hung on one GPU."""
+
+    generation: int
+    member: Member
+    is_silent: bool
+    stopped_pid: int | None = None
+
+
 ScriptReport = (
     RecoveryChecked
     | ScriptEnded
@@ -399,6 +417,8 @@ ScriptReport = (
     | RankStarted
     | InPlaceFailed
     | WarmedUp
+    | ResumeChosen
+    | CommandWatched
 )
 """The reports that only workers on Megatron's loop send."""
 

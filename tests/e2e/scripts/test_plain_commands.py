@@ -71,3 +71,22 @@ def test_sigterm_to_the_launcher_reaches_every_rank(tmp_path):
     stopped.result()
     assert "rank 0 got SIGTERM" in run.output and "rank 1 got SIGTERM" in run.output
     assert not entries(run, "failure") and not entries(run, "script_error") and not run.left_over
+
+
+def test_a_stopped_and_a_silent_command_resume_from_the_newest_complete_checkpoint(tmp_path):
+    run = run_script(
+        tmp_path,
+        OPTIONS,
+        "--set health.stopped_timeout_seconds=0.5 --set health.silence_timeout_seconds=8",
+        f"--set megatron.resume_arguments=--load={{newest:{tmp_path}/step-*:done}}",
+        SCRIPT.with_name("hangs_twice.py"),
+        tmp_path,
+        digests=False,
+    )
+    assert run.summary["outcome"] == "completed", run.output
+    stopped, silent = (line for line in run.output.splitlines() if "The command hung" in line)
+    assert "stopped (state T)" in stopped and "all ranks silent" in silent
+    assert "start 0 of rank 1 loads []" in run.output and "step-15 is incomplete" in run.output
+    for rank in range(2):
+        assert f"start 2 of rank {rank} loads ['step-10']" in run.output
+    assert not entries(run, "failure") and not run.left_over

@@ -21,7 +21,7 @@ class _CommandStart(MegatronStart):
     def describe(self, run_dir: Path) -> str | None:
         if self.earlier is None:
             return None
-        return f"{run_dir} has a run. The command starts again, and decides itself what to load."
+        return f"{run_dir} has a run. The command starts again, and must load its own checkpoint."
 
 
 class RestartsLoop(MegatronLoop):

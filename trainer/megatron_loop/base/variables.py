@@ -77,15 +77,20 @@ def store_key(assignment: Assignment, *, of_full_replicas: bool = False) -> str:
 
 
 def store_address(assignment: Assignment, key: str, *, is_local: bool = False) -> str:
-    """Wait for the address of a TCPStore. Raises RendezvousLost.
+    """Wait for the address of a TCPStore. Raises RendezvousLost."""
+    return await_value(assignment, key, is_local=is_local).decode()
 
-    Ranks ask their own agent, which fetches it once from the plan's unless the store `is_local`.
+
+def await_value(assignment: Assignment, key: str, *, is_local: bool = False) -> bytes:
+    """Wait for a value in the rendezvous store. Raises RendezvousLost.
+
+    Ranks ask their own agent, which fetches it once from the plan's unless it `is_local`.
     """
     agent, token = assignment.spec.rendezvous, assignment.spec.token
     request = Await(key, "" if is_local else assignment.plan.rendezvous)
     try:
         with closing(MessageConnection(agent, token, FOREVER.total_seconds())) as connection:
-            return msgspec.msgpack.decode(connection.ask(request), type=Value).value.decode()
+            return msgspec.msgpack.decode(connection.ask(request), type=Value).value
     except OSError as error:
         where = request.source or agent
         raise RendezvousLost(f"Cannot reach the rendezvous store at {where}: {error}") from error

@@ -1,8 +1,8 @@
 """A rank at the level "restarts", which runs the user's command untouched, as torchrun does.
 
-The command is a child of this process, and knows nothing of everstep. It reports no steps, so only
-its own timeouts end a hang. Like any rank, this process says how the command ended and waits to be
-killed, or else dies if the GPU may be at fault.
+The command is a child of this process, and knows nothing of everstep. It reports no steps, so the
+worker watches it from outside. Like any rank, this process says how the command ended and waits to
+be killed, or else dies if the GPU may be at fault.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     Quiesced,
     RecoveryPhase,
+    ResumeChosen,
     ScriptEnded,
     ScriptRaised,
     WorkerMessage,
@@ -45,6 +46,7 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     output_since,
     status_behind_shell,
 )
+from everstep.trainer.megatron_loop.worker.command_resume import choose, share, shared
 from everstep.trainer.process.errors import recording_errors
 
 GRACE_SECONDS: Final = 30.0
@@ -93,7 +95,7 @@ class _Command:
                 self._listen()
 
     def _start(self) -> WorkerMessage | None:
-        """Start the command, or return why that is impossible."""
+        """Start the command, or return why this rank cannot."""
         assignment, script = self._assignment, self._assignment.config.script.called
         assert script is not None
         setproctitle(assignment.title)
@@ -107,6 +109,10 @@ class _Command:
         command = script.command(os.environ.get("PYTHON_EXEC", sys.executable))
         try:
             set_variables(assignment, _show_own_gpus(assignment, self._gpu))
+            added = self._choose_resume() if assignment.rank == 0 else shared(assignment)
+            if added is None:
+                return None
+            command += added
             self._pid = os.posix_spawnp(command[0], command, os.environ, setsigdef=_IGNORED_SIGNALS)
         except RendezvousLost as error:
             return ConnectionLost(*self._sender, str(error))
@@ -116,6 +122,20 @@ class _Command:
         for phase in RecoveryPhase:
             self._link.send(assignment.phase_done(phase))
         return None
+
+    def _choose_resume(self) -> tuple[str, ...] | None:
+        """Return the arguments that all ranks add, or report why none may start and return None."""
+        assignment, arguments = self._assignment, None
+        setting = assignment.config.megatron.resume_arguments
+        try:
+            arguments, warning = choose(setting, is_restart=assignment.plan.generation > 1)
+        except OSError as error:
+            problem = f"unreadable checkpoints ({type(error).__name__}: {error})"
+            self._link.send(ScriptRaised(*self._sender, 0, problem, problem))
+        else:
+            self._link.send(ResumeChosen(*self._sender, arguments, warning))
+        share(assignment, arguments)
+        return arguments
 
     def _wait_for_exit(self) -> WorkerMessage | None:
         """Return how the command ended, or None if the ranks are told to stop first."""
@@ -151,6 +171,7 @@ class _Command:
         for process in () if self._got_sigterm else psutil.Process().children(recursive=True):
             with suppress(psutil.Error):
                 process.terminate()
+                process.resume()  # A stopped process handles no signal.
         while self._reap():
             self._listen()
 

@@ -35,6 +35,7 @@ from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
+    CommandWatched,
     ConnectionLost,
     FaultFired,
     FaultFiredNotice,
@@ -58,6 +59,7 @@ from everstep.elastic.protocol.updates import CheckUpdate, Update
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import describe_exit
+from everstep.health.command_watch import CommandWatch
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
 from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in_training
@@ -74,6 +76,7 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     output_since,
     status_behind_shell,
 )
+from everstep.trainer.megatron_loop.worker.command_probe import bytes_written, stopped_processes
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 from everstep.trainer.megatron_loop.worker.nvlink import domain_of
 from everstep.trainer.megatron_loop.worker.stand_in import StandIn
@@ -125,6 +128,7 @@ class Supervisor:
         self._next_store: Child | None = None
         """The store's successor, which is forked while the ranks leave their step."""
         self._checker: UpdateChecker | None = None
+        self._watch: CommandWatch | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(
             spec.health.heartbeat_seconds, spec.health.heartbeat_timeout_seconds
@@ -156,6 +160,7 @@ class Supervisor:
                 beat_at = now + spec.health.heartbeat_seconds
                 self._decide(restarts.Tick())
                 self._check_store()
+                self._watch_command(now)
                 if now >= standby_at and self._rank is None:
                     self._fork_standby()
                 if self._rank is None or not (self._is_running and self._is_rank_beating):
@@ -309,9 +314,11 @@ class Supervisor:
         self._is_rank_beating, self._output_begins = False, end_of_output()
         health = self._spec.health
         self._stand_in = StandIn(health.heartbeat_seconds, health.heartbeat_timeout_seconds)
-        # A command without hooks shows no progress, so it has no deadline either.
         if self._has_hooks:
             self._show(Activity.REBUILD, self._assignment.plan.generation)
+        else:
+            limits = health.stopped_timeout_seconds, health.silent_seconds
+            self._watch = CommandWatch(*limits, health.heartbeat_seconds, time.monotonic())
         gpu = Gpu(self._gpu, tuple(self._faults), self._lasting_faults)
         start = pickle.dumps((gpu, replace(self._assignment, save_request=self._save_request)))
         if self._rank is None:
@@ -372,6 +379,14 @@ class Supervisor:
             why = f"its TCPStore: {describe_exit(self._store.join())}"
             self._store = None
             self._send(ConnectionLost(self._assignment.plan.generation, self._spec.member, why))
+
+    def _watch_command(self, now: float) -> None:
+        """Report the signs that a command without hooks hangs, which the controller weighs."""
+        if not (self._watch and self._rank and self._is_running and self._watch.is_due(now)):
+            return
+        signs = self._watch.look(now, bytes_written(), stopped_processes(self._rank.pid))
+        if signs is not None:
+            self._send(CommandWatched(self._assignment.plan.generation, self._spec.member, *signs))
 
     def _check_update(self, order: CheckUpdate) -> None:
         if self._checker is not None:

@@ -6,7 +6,13 @@ import pytest
 from megatron_stage import LIMITS, MegatronStage, shape_of
 
 from everstep.elastic.controller.saves import NO_SAVES
-from everstep.elastic.protocol.messages import Leave, Quiesce, ScriptRaised, StopRequested
+from everstep.elastic.protocol.messages import (
+    CommandWatched,
+    Leave,
+    Quiesce,
+    ScriptRaised,
+    StopRequested,
+)
 
 SHAPE = shape_of(tensor=1, fewest_replicas=3, only_restarts=True)
 DAY = 86_400.0
@@ -103,3 +109,59 @@ def test_a_needed_node_that_drains_is_released_and_awaited():
     stage.node_returns(0)
     stage.answer()
     assert stage.finish is None and stage.plan.generation > 1
+
+
+def watched(stage, *ranks, is_silent=True, stopped_pid=None):
+    for member in [stage.ranks[rank] for rank in ranks]:
+        report = CommandWatched(stage.plan.generation, member, is_silent, stopped_pid)
+        stage.report(member.device.node, report)
+
+
+def with_timeout(seconds):
+    return LIMITS.model_copy(update={"silence_timeout_seconds": seconds})
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_a_stopped_process_restarts_the_command(successors):
+    stage = started(successors=successors)
+    watched(stage, 1, is_silent=False, stopped_pid=77)
+    assert f"process 77 on {stage.ranks[1].device} stopped" in stage.sent(Quiesce)[-1].reason
+    stage.answer()
+    assert stage.plan.generation == 2 and not stage.entries("failure")
+
+
+def test_each_silence_of_all_ranks_only_warns_by_default():
+    stage = started()
+    watched(stage, 0, 1)
+    for earlier in range(2):
+        assert len(stage.entries("command_silent")) == earlier
+        watched(stage, 2)
+        stage.wait(DAY)
+        watched(stage, 2, is_silent=False)
+    assert len(stage.entries("command_silent")) == 2 and not stage.sent(Quiesce)
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_silence_restarts_the_command_only_if_it_is_that_of_all_ranks(successors):
+    stage = started(limits=with_timeout(60.0), successors=successors)
+    for earlier in range(2):
+        watched(stage, 0, 1)
+        watched(stage, 0, is_silent=False)
+        watched(stage, 2)
+        assert len(stage.sent(Quiesce)) == earlier
+        watched(stage, 0)
+        stage.answer()
+        stage.run()
+    assert stage.plan.generation == 3
+
+
+def test_a_command_that_always_hangs_at_its_start_halts_despite_a_long_timeout():
+    stage = started(limits=with_timeout(DAY))
+    for _ in range(LIMITS.max_fruitless_recoveries + 1):
+        stage.wait(DAY)
+        watched(stage, 0, 1, 2)
+        stage.answer()
+        if stage.finish:
+            break
+        stage.run()
+    assert "health.silence_timeout_seconds" in stage.finish.reason
