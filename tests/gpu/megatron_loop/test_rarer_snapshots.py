@@ -9,7 +9,7 @@ import pytest
 
 from tests.gpu.megatron_loop import test_bad_data as bad_data
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import TINY, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT, SHARDED
 from tests.gpu.megatron_loop.test_what_a_job_leaves import everstep
 from tests.gpu.megatron_loop.test_without_a_spare import FLAGS
@@ -91,6 +91,57 @@ def test_a_job_does_without_snapshots_only_while_it_is_too_small_for_them(tmp_pa
     assert "No snapshots are taken, because node 0 needs" in job.run.output
     assert buffers_by_plan(job) == {first["generation"]: 2, grown["generation"]: 2}
     assert "2 copies of the state" in everstep("status", job.run.directory).output
+
+
+def offload_in_the_first_step(snapshots):
+    """A patch: the first step of each plan leaves memory for only this many snapshots."""
+    from everstep.elastic.snapshots import host_memory
+    from everstep.elastic.snapshots.allocated import allocated
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+    from everstep.trainer.megatron_loop.snapshots import snapshot_schedule
+
+    def updating(steps, plain=Steps.update_begins):
+        total = int(snapshots * steps._schedule._memory._slot_bytes)
+        server = steps._assignment.snapshots.servers[0]
+        host_memory.room = lambda: total - sum(allocated(server))
+        plain(steps)
+
+    Steps.update_begins, snapshot_schedule.offloads = updating, lambda _: True
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "buffers", "source"),
+    [(2.4, [2, 2], "peers"), pytest.param(1.4, [], "checkpoint", marks=pytest.mark.chaos)],
+)
+def test_offloading_leaves_fewer_snapshots_or_none(stock, tmp_path, snapshots, buffers, source):
+    flags = *TINY, "--train-iters 14 --save saved --save-interval 8"
+    faults = [kill(5 if buffers else 10, "backward", heal_at_step=0)]
+    patches = [partial(offload_in_the_first_step, snapshots)]
+    job = run_job(tmp_path, *flags, gpus=1, faults=faults, patches=patches)
+    check_same_bits(job, stock(*flags))
+    assert job.entries("plan")[-1]["state_source"] == source
+    assert [*buffers_by_plan(job).values()] == buffers
+
+
+def refuse_second_buffer(on_node):
+    """A patch: a node's memory is gone just when it allocates that buffer for rank 0."""
+    from everstep.elastic.snapshots import server
+
+    def allocate(slot, size, node, plain=server._allocate):
+        is_refused = (node, slot.rank, slot.number) == (on_node, 0, 1)
+        return plain(slot, 1 << 60 if is_refused else size, node)
+
+    server._allocate = allocate
+
+
+@pytest.mark.parametrize(
+    "node", [pytest.param(0, marks=pytest.mark.chaos), 1], ids=["own", "buddy"]
+)
+def test_a_refused_buffer_ends_the_snapshots_but_not_the_job(stock, tmp_path, node):
+    job = run_job(tmp_path, *TINY, gpus=1, nodes=2, patches=[partial(refuse_second_buffer, node)])
+    check_same_bits(job, stock(*TINY, ranks=2))
+    assert len(job.entries("plan")) == 1
+    assert f"because host memory has run out (Node {node} " in job.run.output
 
 
 def leave_half_a_snapshot_free():

@@ -99,6 +99,17 @@ class SnapshotMemory:
             time.sleep(POLL_SECONDS)
         return self._fewest([slots])[0]
 
+    def still_fitting(self, agreed: int) -> int:
+        """Return how many of the `agreed` buffers fit on this node, now that training has begun."""
+        # Ranks may be allocating already. In this order, no buffer is missed by both numbers.
+        if not self._checks or (room := host_memory.room()) >= agreed * self._slot_bytes:
+            return agreed
+        in_buffers = sum(allocated(self._assignment.snapshots.servers[self._node]))
+        slots = min(agreed, host_memory.slots_for(self._slot_bytes, room + in_buffers).later)
+        if slots < agreed:
+            self._explain(slots, in_buffers)
+        return slots
+
     def fits_older(self) -> bool:
         """Return whether older snapshots fit too, and print a warning the first time they don't."""
         # Megatron needs another copy of the state in host memory while it saves a checkpoint.

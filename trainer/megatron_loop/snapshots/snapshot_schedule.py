@@ -20,6 +20,8 @@ from everstep.elastic.snapshots.commits import SLOTS, Commits
 from everstep.elastic.snapshots.pace import Pace, commits_at_once
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
+from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter.snapshots.limits import offloads
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import OptimizerState
 from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -36,6 +38,8 @@ from everstep.trainer.megatron_loop.watch.watch import Watch
 NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
 COST, STEP_SECONDS = "cost ", "step seconds "
 """The starts of the words in which ranks say what a snapshot costs, and how long a step takes."""
+BUFFERS = "buffers "
+"""The start of the word in which a node says that fewer buffers fit than at the plan's start."""
 
 
 class SnapshotSchedule:
@@ -71,6 +75,8 @@ class SnapshotSchedule:
         self.cost = SnapshotCost()
         self._note = NetworkNote(assignment)
         self._votes_on_cost = False
+        self._measures_again = True
+        """Whether host memory is yet to be measured after the plan's first step."""
         self._lacks_memory_since: int | None = None
         self._reported: SnapshotInterval | None = None
         self._why_none = ""
@@ -121,8 +127,19 @@ class SnapshotSchedule:
             raise HostMemoryShort(f"The snapshots do not fit, because {self._memory.problem}.")
         self._use_slots(later)
         if at_first < later:
-            self._commits.most_slots = 1
-            self._commits.give_up_earlier_plans()
+            self._begin_with_one_slot()
+
+    def _begin_with_one_slot(self) -> None:
+        self._commits.most_slots = 1
+        self._commits.give_up_earlier_plans()
+
+    def _measure_again(self, snapshots: Snapshots) -> list[str]:
+        """Return this node's vote for fewer buffers, if the first step has taken their memory."""
+        self._measures_again = False
+        slots = self._memory.still_fitting(self._pace.slots)
+        if not slots:
+            snapshots.problem, snapshots.lacks_memory = self._memory.problem, True
+        return [f"{BUFFERS}{slots}"] * (0 < slots < self._pace.slots)
 
     def use_freed_memory(self) -> None:
         """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
@@ -178,7 +195,10 @@ class SnapshotSchedule:
         self._commits.awaits_slot = (
             plan.in_place and len(plan.holders) == self._assignment.world_size
         )
-        if snapshots.are_on and not (snapshots.problem or plan.saves_first):
+        # Offloading gets its memory first, since training cannot do without it.
+        must_wait = offloads(library.current().arguments())
+        if snapshots.are_on and not (snapshots.problem or plan.saves_first or must_wait):
+            self._measures_again = False
             # A new process has no buffer that the loaded snapshot could give back.
             is_new = not pinned_buffers.OF_PROCESS.count
             slots = self._commits.most_slots if is_new else self._commits.usable_slots
@@ -241,6 +261,8 @@ class SnapshotSchedule:
             while self._requests:
                 self._pace.ask(is_urgent=self._requests.popleft().is_urgent)
             words += self._pace.ballot(self._done(), self._assignment.spec.clock.now())
+            if self._measures_again:
+                words += self._measure_again(self._snapshots)
         if self._votes_on_cost and self._assignment.rank == 0:
             words.append(f"{STEP_SECONDS}{self._pace.step_seconds}")
         if self._votes_on_cost and (cost := self.cost.collect()) is not None:
@@ -250,6 +272,8 @@ class SnapshotSchedule:
         if self._snapshots.are_on and self._snapshots.problem:
             self._report_none(self._snapshots.problem)
             words.append(NO_SNAPSHOTS)
+            if self._snapshots.lacks_memory:
+                self._lacks_memory_since = self._done()
         if self._snapshots.are_on and self._commits.needs_memory:
             fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
             words += [NO_OLDER] * (not fits)
@@ -261,6 +285,10 @@ class SnapshotSchedule:
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
             self._use_slots(SLOTS)
+        elif fitting := _numbers_after(BUFFERS, words):
+            self._use_slots(int(min(fitting)))
+            if self._assignment.snapshots.restore is not None:
+                self._begin_with_one_slot()
         if costs := _numbers_after(COST, words):
             self._pace.adopt(max(costs), max(_numbers_after(STEP_SECONDS, words)))
         incomplete = [int(word) for word in words if word.isdigit()]

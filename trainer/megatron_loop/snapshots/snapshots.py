@@ -6,19 +6,21 @@ stream. The next optimizer step waits for that copy on the GPU, but the copy has
 long before. Another thread checks the weights and passes the snapshot shard to the agent, which
 copies it to the buddy node.
 
-If the state contains something that a snapshot cannot hold, the ranks agree to turn snapshots off.
-A step is then committed once all ranks have finished it, and a recovery loads a checkpoint.
+If the state contains something that a snapshot cannot hold, or if host memory runs out, the ranks
+agree to turn snapshots off. A step is then committed once all ranks have finished it, and a
+recovery loads a checkpoint.
 """
 
 from __future__ import annotations
 
+import errno
 import io
 import math
 import mmap
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -69,6 +71,23 @@ class WeightsNotFinite(FloatingPointError):
             f"The update of step {step} left {parameter} with values that are not finite."
         )
         self.step = step
+
+
+class _NoRoom(StateUnsupported):
+    """Raised when this node or its buddy cannot allocate a snapshot buffer."""
+
+
+@contextmanager
+def _allocating() -> Iterator[None]:
+    """Keep a lack of host memory from counting as an error of the script."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOMEM, errno.ENOSPC):
+            raise
+        # The agent has logged the sizes and the limit.
+        reason = str(error.strerror).partition(". ")[0]
+        raise _NoRoom(f"host memory has run out ({reason}); free some, or use more nodes") from None
 
 
 class LargeState(Protocol):
@@ -148,6 +167,8 @@ class Snapshots:
         self, state: LargeState, memory: Memory, interruption: Interruption, *, are_on: bool = True
     ) -> None:
         self.are_on, self.problem = are_on, ""
+        self.lacks_memory = False
+        """Whether the `problem` is a lack of host memory."""
         self._state, self._memory, self._interruption = state, memory, interruption
         self._stream, self._small_stream = stream_for("snapshots"), stream_for("small state")
         on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
@@ -241,7 +262,7 @@ class Snapshots:
         try:
             return self._sent[step].done() and self._sent[step].result() is None
         except StateUnsupported as error:
-            self.problem = str(error)
+            self.problem, self.lacks_memory = str(error), isinstance(error, _NoRoom)
             return False
 
     def wait(self) -> None:
@@ -320,7 +341,8 @@ class Snapshots:
             if allocation.exception() is None and size == self._size:
                 return allocation.result()
             del allocation
-        return self._memory.memory(number, self._size)
+        with _allocating():
+            return self._memory.memory(number, self._size)
 
     def _laid_out(self, mapped: mmap.mmap) -> _Slot:
         whole = torch.frombuffer(mapped, dtype=torch.uint8)
@@ -364,7 +386,8 @@ class Snapshots:
             tuple(bulky),
             small.save_seconds,
         )
-        self._memory.finalize(slot, step, msgspec.msgpack.encode(index))
+        with _allocating():
+            self._memory.finalize(slot, step, msgspec.msgpack.encode(index))
 
 
 def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: bool) -> bytes:

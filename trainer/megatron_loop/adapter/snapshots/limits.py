@@ -1,11 +1,28 @@
-"""Finds the flags with which a job has state that a snapshot cannot hold.
+"""Finds the flags that rule snapshots out, or that compete with them for host memory.
 
-Such a job still runs, but a recovery loads Megatron's newest checkpoint.
+A job without snapshots still runs, but a recovery loads Megatron's newest checkpoint.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
+
+from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
+
+_IN_TRANSIT = "moves the optimizer's state between GPU and host while a snapshot would copy it"
+_MOVING = {"chunked_optimizer_state_offload": _IN_TRANSIT, "offload_optimizer_states": _IN_TRANSIT}
+_OFFLOADING = (
+    "cpu_offloading",
+    "cpu_offloading_num_layers",
+    "fine_grained_activation_offloading",
+    "moe_paged_stash_buffer_size_factor_cpu",
+    "optimizer_cpu_offload",
+)
+
+
+def offloads(args: Namespace) -> bool:
+    """Return whether the job is known to take much host memory in its first step."""
+    return any(getattr(args, name, None) for name in _OFFLOADING)
 
 
 def why_no_snapshots(args: Namespace) -> str:
@@ -26,4 +43,6 @@ def why_no_snapshots(args: Namespace) -> str:
             "everstep cannot locate the shards of --use-custom-fsdp; use --use-megatron-fsdp, "
             "which replaces it from megatron-core 0.14 on"
         )
-    return ""
+    if flags.get("qk_clip") and (flags.get("fp8_param_gather") or flags.get("fp4_param_gather")):
+        return "--qk-clip changes quantized weights, which a recovery casts from the master weights"
+    return next(given_flags(flags, _MOVING), "")
