@@ -75,7 +75,11 @@ def test_delayed_scaling_survives_a_kill_in_other_layouts(stock, tmp_path, name)
 
 @pytest.mark.parametrize(
     "name",
-    ["delayed", *(pytest.param(it, marks=pytest.mark.chaos) for it in ("current", "blockwise"))],
+    [
+        "delayed",
+        "mxfp8",
+        *(pytest.param(it, marks=pytest.mark.chaos) for it in ("current", "blockwise")),
+    ],
 )
 def test_frozen_weights_and_those_of_a_skipped_update_keep_their_scales(stock, tmp_path, name):
     script = Path(__file__).with_name("pretrain_stale_weights.py")

@@ -4,12 +4,13 @@ import os
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop.disturbances import lose_memory_with_workers
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import TINY, check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 
 
@@ -81,6 +82,34 @@ def test_recovery_reads_each_shard_once_and_updates_before_it_has_buffers(stock,
     check_same_bits(job, stock(*flags, ranks=2))
     _, recovered = job.processes
     assert bytes_read(job).keys() == {(pid, rank) for rank, pid in recovered.items()}
+
+
+def load_into_copies():
+    """A patch: rank 1 loads its weights into copies, which is what `view` makes of MXFP8."""
+    from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import (
+        OptimizerState,
+        _Shard,
+    )
+
+    def regions(shard, elements, plain=_Shard.regions):
+        for region in plain(shard, elements):
+            is_hit = os.environ["RANK"] == "1" and region.kind == "weight"
+            yield region._replace(values=region.values.clone()) if is_hit else region
+
+    def reading(state, *given, plain=OptimizerState._read):
+        with patch.object(_Shard, "regions", regions):
+            plain(state, *given)
+
+    OptimizerState._read = reading
+
+
+def test_a_wrong_restore_is_caught_before_any_step_runs(stock, tmp_path):
+    flags = *TINY, "--save saved --save-interval 4 --train-iters 8"
+    faults = [kill(7, "backward", 1, heal_at_step=0)]
+    job = run_job(tmp_path, *flags, faults=faults, patches=[load_into_copies])
+    check_same_bits(job, stock(*flags, ranks=2))
+    assert "differs from what was saved" in str(job.entries("recovery_checked")[0])
+    assert job.entries("plan")[-1]["state_source"] == "checkpoint"
 
 
 @pytest.mark.chaos

@@ -1,9 +1,10 @@
 """Resumes a rank from a snapshot, and proves that the first step begins with that state.
 
-The snapshot is loaded where Megatron would load a checkpoint, so the script sees a resume. But the
-script finds no checkpoint on disk, and may then initialize the model as in a new run. So the
-state gets checksums as it comes out of the snapshot's verified blocks. If it has others before the
-first step, it is loaded again, and if that does not help, the recovery is given up.
+The snapshot is loaded where Megatron would load a checkpoint, so the script sees a resume. The live
+tensors must then have the checksums of the saved bytes, or the recovery is given up.
+
+The script finds no checkpoint on disk, and may then initialize the model as in a new run. So the
+state is checked once more before the first step, and loaded again if it has changed.
 
 All ranks must call the methods together.
 """
@@ -137,7 +138,9 @@ class Resume:
         # Megatron 0.14 and 0.15 fill DDP's buffers on a stream for which nothing waits.
         torch.cuda.synchronize()
         self._state.load(self._saved.values, self._saved.tensors)
-        self._state.load_weights(self._restore, self._saved.tensors)
+        differing = self._state.load_weights(self._restore, self._saved.tensors)
+        if wrong := self._on_any_rank(differing):
+            self._give_up(f"{wrong} differs from what was saved after the snapshot was loaded")
         self._of_host_state = self._host_checksums()
 
     def _load_own_state(self) -> None:

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from everstep.trainer.megatron_loop.state.checksums import checksums
 from everstep.trainer.megatron_loop.state.snapshot_layout import Form, Region, in_segments
 
 
@@ -56,6 +57,13 @@ def broadcast(regions: Iterable[Region], source: int, group: dist.ProcessGroup) 
         dist.broadcast(joined, source, group)
         if not is_source:
             torch._foreach_copy_(pieces, joined.split(sizes))
+
+
+def are_alike(regions: Iterable[Region], group: dist.ProcessGroup) -> bool:
+    """Return whether `regions` have the same bits on all ranks of `group`."""
+    found = checksums(((it.parameter, it.kind), it.values) for it in regions)
+    own = hash(tuple(found[name] for name in sorted(found)))
+    return bool(_all_gather(torch.tensor([own]), group).eq(own).all())
 
 
 def _all_gather(own: Tensor, group: dist.ProcessGroup) -> Tensor:

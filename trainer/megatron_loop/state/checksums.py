@@ -1,4 +1,4 @@
-"""Checksums of live state, which show whether it has changed since it was loaded.
+"""Checksums of live state, which show whether it is what a snapshot held.
 
 They are computed where the tensors are, with a fixed amount of temporary memory. They are never
 stored, so they work for the snapshots of any version and any number of replicas.
@@ -6,10 +6,10 @@ stored, so they work for the snapshots of any version and any number of replicas
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from functools import cache
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import torch
 from torch import Tensor
@@ -20,9 +20,10 @@ from everstep.trainer.megatron_loop.state.plain_values import to_plain
 PIECE: Final = 1 << 22
 """The number of words that are summed at a time. Each takes 16 bytes of GPU memory."""
 _WORDS: Final = {1: torch.uint8, 2: torch.int16}
+Key = TypeVar("Key", bound=Hashable)
 
 
-def checksums(named: Iterable[tuple[str, Tensor]]) -> dict[str, int]:
+def checksums(named: Iterable[tuple[Key, Tensor]]) -> dict[Key, int]:
     """Return a checksum of each tensor's bits, in the same order. This waits for the GPU once."""
     words = {name: _words(tensor) for name, tensor in named}
     on_gpu = weighted_sums({name: each for name, each in words.items() if each.is_cuda})
@@ -42,7 +43,7 @@ def checksum_of(value: Any) -> int:
     return hash(repr((plain, checksums((str(n), tensor) for n, tensor in enumerate(tensors)))))
 
 
-def weighted_sums(words: dict[str, Tensor]) -> dict[str, int]:
+def weighted_sums(words: dict[Key, Tensor]) -> dict[Key, int]:
     """Sum flat tensors of integers with a factor per position, so that changes do not cancel."""
     if not words:
         return {}

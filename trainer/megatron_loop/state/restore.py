@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from everstep.ntp.layout.ranges import Range, subtract
+from everstep.trainer.megatron_loop.state.checksums import checksums
 from everstep.trainer.megatron_loop.state.snapshot_layout import (
     ALIGNMENT,
     Entry,
@@ -43,8 +44,13 @@ class Reader(Protocol):
 
 
 class _Segment(NamedTuple):
+    """The bytes of a shard from `offset` on, for the elements of a tensor from `start` on."""
+
     offset: int
     into: Tensor
+    name: tuple[str, str]
+    """The tensor's parameter and kind."""
+    start: int
 
 
 class Restore:
@@ -63,6 +69,8 @@ class Restore:
         self._unopened = iter(sorted(range(reader.world_size), key=lambda r: abs(r - middle)))
         self._indexes: dict[int, Index] = {}
         self._entries: defaultdict[str, list[tuple[int, Entry]]] = defaultdict(list)
+        self._read: dict[tuple[str, str], dict[range, int]] = {}
+        """For each parameter and kind, the checksums of the saved elements that were last read."""
 
     def index_at(self, position: str) -> Index:
         """Return the table of contents of the snapshot shard that a rank at `position` saved.
@@ -109,6 +117,7 @@ class Restore:
         """Load the given slices of weights and optimizer state from the snapshot, in place."""
         pieces: defaultdict[int, list[_Segment]] = defaultdict(list)
         for region in regions:
+            self._read[region.parameter, region.kind] = {}
             for rank, piece in self._segments_of(region):
                 pieces[rank].append(piece)
         # New pages would cost more than the transfer, so all batches pass through one buffer.
@@ -118,17 +127,37 @@ class Restore:
             for batch in _batches(some):
                 self._read_batch(rank, batch, buffer)
 
+    def differing(self, regions: Sequence[Region]) -> list[Region]:
+        """Return the `regions` that were not read, or lack the bits that were read for them."""
+        saved = [self._read.get((region.parameter, region.kind), {}) for region in regions]
+        live = checksums(
+            ((number, part), region.values[part.start - region.start : part.stop - region.start])
+            for number, region in enumerate(regions)
+            for part in saved[number]
+        )
+        return [
+            region
+            for number, region in enumerate(regions)
+            if sum(map(len, saved[number])) != len(region.values)
+            or any(live[number, part] != checksum for part, checksum in saved[number].items())
+        ]
+
     def _read_batch(self, rank: int, batch: Sequence[_Segment], buffer: Tensor) -> None:
         runs: list[range] = []
-        for offset, into in batch:
+        for offset, into, *_ in batch:
             # Neighbors are read as one range, whose blocks arrive without a further copy.
             is_next = runs and offset < runs[-1].stop + ALIGNMENT
             run = runs.pop() if is_next else range(offset, offset)
             runs.append(range(run.start, max(run.stop, offset + into.nbytes)))
         memory, base = buffer.numpy().data, batch[0].offset // BATCH_BYTES * BATCH_BYTES
         self._reader.read(rank, [(r.start, memory[r.start - base : r.stop - base]) for r in runs])
-        for offset, into in batch:
-            into.copy_(buffer.narrow(0, offset - base, into.nbytes).view(into.dtype))
+        arrived = {}
+        for offset, into, name, start in batch:
+            saved = buffer.narrow(0, offset - base, into.nbytes).view(into.dtype).to(into.device)
+            into.copy_(saved)
+            arrived[name, range(start, start + len(into))] = saved
+        for (name, elements), checksum in checksums(arrived.items()).items():
+            self._read[name][elements] = checksum
 
     def _nearest_first(self) -> Iterator[Index]:
         for number in range(self._reader.world_size):
@@ -154,7 +183,7 @@ class Restore:
                 if start < stop:
                     offset = entry.offset + (start - held.start) * region.values.itemsize
                     into = region.values[start - whole.start : stop - whole.start]
-                    yield rank, _Segment(offset, into)
+                    yield rank, _Segment(offset, into, (region.parameter, region.kind), start)
             missing = [rest for gap in missing for rest in subtract(gap, [held])]
 
     def _open_next(self, wanted: str) -> None:
@@ -173,11 +202,11 @@ class Restore:
 def _batches(pieces: Sequence[_Segment]) -> Iterator[list[_Segment]]:
     """Cut a shard's pieces at the multiples of BATCH_BYTES, so that no block is fetched twice."""
     batches: defaultdict[int, list[_Segment]] = defaultdict(list)
-    for offset, into in sorted(pieces, key=lambda piece: piece.offset):
+    for offset, into, name, first in sorted(pieces, key=lambda piece: piece.offset):
         done = 0
         while done < len(into):
             start = offset + done * into.itemsize
             part = into[done : done + (BATCH_BYTES - start % BATCH_BYTES) // into.itemsize]
-            batches[start // BATCH_BYTES].append(_Segment(start, part))
+            batches[start // BATCH_BYTES].append(_Segment(start, part, name, first + done))
             done += len(part)
     return iter(batches.values())

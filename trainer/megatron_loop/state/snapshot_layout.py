@@ -65,6 +65,9 @@ class Source(Protocol):
     def read(self, regions: Sequence[Region]) -> None:
         """Copy weights and optimizer state from the snapshot into the tensor slices `regions`."""
 
+    def differing(self, regions: Sequence[Region]) -> list[Region]:
+        """Return the `regions` that were not read, or lack the bits that were read for them."""
+
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
     """Where a snapshot shard stores a range of a tensor: `count` elements from byte `offset`."""

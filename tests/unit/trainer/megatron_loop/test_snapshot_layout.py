@@ -66,7 +66,14 @@ def test_each_element_is_saved_once_and_read_by_its_new_owner(sizes, writers, re
         written = Written(saved, writers)
         for rank in range(readers):
             own = share_of(loaded.split(sizes), rank, readers)
-            restore.Restore(written, rank, readers).read(own)
+            reading = restore.Restore(written, rank, readers)
+            assert len(reading.differing(own)) == len(own)
+            reading.read(own)
+            assert not reading.differing(own)
+            changed = [each._replace(values=each.values.clone()) for each in own]
+            for each in changed:
+                each.values[-1] += 1
+            assert len(reading.differing(changed)) == len(own)
     assert sum(entry.count for entries, _ in written.shares for entry in entries) == sum(sizes)
     assert torch.equal(loaded, torch.cat(saved))
 

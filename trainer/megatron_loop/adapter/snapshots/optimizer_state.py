@@ -27,7 +27,7 @@ from everstep.trainer.megatron_loop.adapter.fsdp.shards import (
 )
 from everstep.trainer.megatron_loop.adapter.snapshots import fp8_tensors
 from everstep.trainer.megatron_loop.adapter.snapshots.state_sizes import state_bytes_per_element
-from everstep.trainer.megatron_loop.state.broadcasts import Part, broadcast, gather_parts
+from everstep.trainer.megatron_loop.state.broadcasts import Part, are_alike, broadcast, gather_parts
 from everstep.trainer.megatron_loop.state.snapshot_layout import (
     WEIGHT,
     Form,
@@ -92,7 +92,7 @@ class _Shard:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return this shard's weight and optimizer state tensors, by name."""
-        found = fp8_tensors.parts(WEIGHT, self.weight) or {WEIGHT: self.weight}
+        found = fp8_tensors.of_weight(self.name, _local(self.weight))
         if self.optimizer is None:
             return found
         if self.clipped is not None:
@@ -267,11 +267,19 @@ class OptimizerState:
         return sum(shard.expected_bytes() // shard.copies for shard in self._shards if shard.size)
 
     @torch.no_grad()
-    def load(self, source: Source) -> None:
-        """Restore this rank's state, and then the model's weights. All ranks must call this."""
+    def load(self, source: Source) -> list[str]:
+        """Restore this rank's state, and then the model's weights. All ranks must call this.
+
+        Returns the names of the tensors that then differ from what was saved.
+        """
         self.find_again()
-        in_fp8 = (it for it in self._shards if it.size and fp8_tensors.parts(WEIGHT, it.weight))
-        source = fp8_tensors.WithFp8Weights(source, {it.name: it.weight for it in in_fp8})
+        weights = {shard.name: _local(shard.weight) for shard in self._shards if shard.size}
+        in_fp8 = {name: it for name, it in weights.items() if fp8_tensors.parts(WEIGHT, it)}
+        source = fp8_tensors.WithFp8Weights(source, in_fp8)
+        self._load(source)
+        return self._differing(source)
+
+    def _load(self, source: Source) -> None:
         for shard in self._trained:
             drop_converted(shard.state.get(shard.updated, {}) if shard.size else {})
         self._read(source)
@@ -288,6 +296,25 @@ class OptimizerState:
             self._read(source, only=CLIPPED)
             _gather_weights(self._chunks, self._optimizer)
 
+    def _differing(self, source: Source) -> list[str]:
+        # The tensors are looked up anew, in case the load has only filled copies of them.
+        self.find_again()
+        read = [it for shard, elements in self._parts_to_read() for it in shard.regions(elements)]
+        names = [f"the {it.kind} of {it.parameter}" for it in source.differing(read)]
+        for group in self._sharing_groups():
+            shared = (it for it in self._shards if it.size and it.group is group)
+            if not are_alike((r for it in shared for r in it.regions(range(it.size))), group):
+                names.append("a tensor that the replicas share")
+        return names
+
+    def _parts_to_read(self) -> list[tuple[_Shard, range]]:
+        """Return the elements that this rank reads itself. The others arrive by broadcasts."""
+        whole = [(it, range(it.size)) for it in self._shards if it.size and it.group is None]
+        return whole + [(it, part) for it, part in self._own_parts() if it.group is not None]
+
+    def _sharing_groups(self) -> list[ProcessGroup]:
+        return list(dict.fromkeys(it.group for it in self._shards if it.group is not None))
+
     def _read(self, source: Source, only: str = "") -> None:
         """Fill all of this rank's tensors, or `only` the existing ones of one kind."""
 
@@ -297,10 +324,9 @@ class OptimizerState:
             return [region for region in shard.regions(elements) if only in ("", region.kind)]
 
         shared = {shard.name: shard for shard in self._shards if shard.group is not None}
-        own = [(it, range(it.size)) for it in self._shards if it.size and it.group is None]
-        own += [(it, elements) for it, elements in self._own_parts() if it.group is not None]
+        own = self._parts_to_read()
         source.read([r for it, part in own for r in regions(it, part, source.forms(it.name))])
-        for group in dict.fromkeys(it.group for it in self._shards if it.group is not None):
+        for group in self._sharing_groups():
             parts = [
                 Part(shard.name, elements.start, elements.stop, source.forms(shard.name))
                 for shard, elements in own

@@ -41,6 +41,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.random_states import (
     load_random_states,
     random_states,
 )
+from everstep.trainer.megatron_loop.state.checksums import checksums
 from everstep.trainer.megatron_loop.state.plain_values import from_plain, to_plain
 from everstep.trainer.megatron_loop.state.restore import SnapshotMismatch
 from everstep.trainer.megatron_loop.state.snapshot_layout import Source
@@ -231,9 +232,12 @@ class TrainingState:
     def restored_tensors(self, small: Collection[str]) -> Iterator[tuple[str, Tensor]]:
         """Yield the live tensors that a snapshot restores. `small` names those of `tensors`."""
         yield from self.optimizer.restored_tensors()
+        yield from ((f"the tensor {name}", it) for name, it in self._plain_tensors(small))
+
+    def _plain_tensors(self, names: Collection[str]) -> Iterator[tuple[str, Tensor]]:
         for name, (holder, key) in self._find_tensors():
-            if name in small and type(holder[key]) is Tensor:
-                yield f"the tensor {name}", holder[key]
+            if name in names and type(holder[key]) is Tensor:
+                yield name, holder[key]
 
     def restored_values(self, values: dict[str, Any]) -> dict[str, Any]:
         """Return the live counterparts of the `values` that `load` restores, by name."""
@@ -271,10 +275,19 @@ class TrainingState:
         delayed_scaling.register(self._modules.values())
         load_spike_history(*values["spikes"])
 
-    def load_weights(self, source: Source, small: Collection[str]) -> None:
-        """Restore the weights and the optimizer, after `load` has restored the `small` tensors."""
+    def load_weights(self, source: Source, small: dict[str, Tensor]) -> list[str]:
+        """Restore the weights and the optimizer, after `load` has restored the `small` tensors.
+
+        Returns the names of all tensors that then differ from what was saved.
+        """
         with delayed_scaling.casting_as_before(self._modules, small):
-            self.optimizer.load(source)
+            differing = self.optimizer.load(source)
+        # Casting a weight computes its inverse scale again, which may round differently.
+        exact = {name for name in small if not name.endswith(delayed_scaling.OF_WEIGHT)}
+        live = dict(self._plain_tensors(exact))
+        found = checksums((name, tensor.cpu()) for name, tensor in live.items())
+        saved = checksums((name, small[name].cpu()) for name in live)
+        return differing + [f"the tensor {name}" for name in live if found[name] != saved[name]]
 
     def load_random_states(self) -> None:
         """Restore the random states. Call this last, as building data loaders may draw numbers."""
