@@ -172,6 +172,9 @@ def _checks() -> dict[str, Check]:
         "hangs, timeout": hangs.timeout,
         "Megatron's loop, delayed scaling": megatron_loop.delayed_fp8,
         "Megatron's loop, CUDA graphs": megatron_loop.cuda_graphs,
+        "Megatron's loop, full-iteration graphs": megatron_loop.full_graphs,
+        "Megatron's loop, MXFP8": partial(megatron_loop.block_scaled, name="MXFP8"),
+        "Megatron's loop, NVFP4": partial(megatron_loop.block_scaled, name="NVFP4"),
         "Megatron's loop, shrinking with graphs": partial(
             megatron_loop.reduced_tp, has_graphs=True
         ),

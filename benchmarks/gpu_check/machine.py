@@ -13,7 +13,7 @@ from benchmarks.gpu_check.session import Machine, is_emulated
 from benchmarks.lib.ranks import give, run_forked
 from everstep.elastic.agent.spawn import ForkServer
 
-FP8_CAPABILITY = (8, 9)
+FP8_CAPABILITY, FP4_CAPABILITY = (8, 9), (10, 0)
 
 
 def look(server: ForkServer, folder: Path) -> Machine:
@@ -25,12 +25,14 @@ def look(server: ForkServer, folder: Path) -> Machine:
 def _look(connection: Connection, *_: object) -> None:
     cards = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
     can_fp8 = bool(cards) and torch.cuda.get_device_capability() >= FP8_CAPABILITY
+    has_fp8 = can_fp8 and find_spec("transformer_engine") is not None
     machine = Machine(
         cards=cards,
         torch=str(torch.__version__),
         megatron=version("megatron-core"),
         nccl=tuple(torch.cuda.nccl.version()[:3]) if cards else (),
-        has_fp8=can_fp8 and find_spec("transformer_engine") is not None,
+        has_fp8=has_fp8,
+        has_fp4=has_fp8 and torch.cuda.get_device_capability() >= FP4_CAPABILITY,
         is_emulated=is_emulated(),
     )
     give(connection, machine)

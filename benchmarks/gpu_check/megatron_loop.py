@@ -39,6 +39,14 @@ DELAYED_FP8 = """--fp8-format hybrid --fp8-recipe delayed --fp8-amax-history-len
 """
 CUDA_GRAPHS = "--cuda-graph-impl transformer_engine --te-rng-tracker --cuda-graph-warmup-steps 2"
 """The killed process and its replacement both capture graphs while snapshots are in progress."""
+NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
+FULL_GRAPHS = f"""--cuda-graph-impl full_iteration --optimizer-cuda-graph --te-rng-tracker
+--cuda-graph-warmup-steps 2 --no-check-for-nan-in-loss-and-grad {NO_DROPOUT}"""
+BLOCK_SCALED = {
+    "MXFP8": """--fp8-format e4m3 --fp8-recipe mxfp8 --fp8-param-gather
+        --reuse-grad-buf-for-mxfp8-param-ag""",
+    "NVFP4": "--fp4-format e2m1 --fp4-param-gather",
+}
 PRECISION_AWARE = "--use-precision-aware-optimizer"
 RARER_STATE = {
     "precision-aware optimizer": f"{PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype fp16",
@@ -91,7 +99,7 @@ def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) ->
     elif has_graphs and (machine.is_emulated or not launchers.has_engine()):
         yield needs("real GPUs, and Transformer Engine", remedies.ENGINE)
     else:
-        flags = f"--hidden-dropout 0 --attention-dropout 0 --tensor-model-parallel-size {tensor}"
+        flags = f"{NO_DROPOUT} --tensor-model-parallel-size {tensor}"
         flags += " --sequence-parallel" * launchers.has_engine()
         flags += f" {DELAYED_FP8} --fp8-param-gather" * fp8
         flags += f" {CUDA_GRAPHS}" * has_graphs
@@ -110,7 +118,7 @@ def fewer_stages(session: Session) -> Iterator[Row]:
     elif len(machine.cards) < 2 * stages:
         yield needs("four GPUs", remedies.MORE_GPUS)
     else:
-        flags = f"""--hidden-dropout 0 --attention-dropout 0 --pipeline-model-parallel-size {stages}
+        flags = f"""{NO_DROPOUT} --pipeline-model-parallel-size {stages}
         --num-layers {2 * stages} --num-layers-per-virtual-pipeline-stage 1"""
         report = _verify(session, "fewer-stages", flags, shrinks_from=2 * stages)
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
@@ -143,6 +151,27 @@ def cuda_graphs(session: Session) -> Iterator[Row]:
     """
     can_run = launchers.has_engine() and not session.machine.is_emulated
     return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+
+
+def full_graphs(session: Session) -> Iterator[Row]:
+    """Check that a job whose graphs contain collectives survives a kill."""
+    can_run = launchers.has_engine() and not session.machine.is_emulated
+    return _killed(session, "full-graphs", FULL_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+
+
+def block_scaled(session: Session, name: str) -> Iterator[Row]:
+    """Check that a job of `BLOCK_SCALED` survives a kill, and the loss of a GPU."""
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif session.machine.is_emulated or not session.machine.has_fp4:
+        yield needs(f"real GPUs with {name}, and Transformer Engine", remedies.FP4)
+    elif len(session.machine.cards) < 4:
+        yield needs("four GPUs", remedies.MORE_GPUS)
+    else:
+        flags = f"{NO_DROPOUT} --tensor-model-parallel-size 2 --sequence-parallel"
+        report = _verify(session, name, f"{flags} {BLOCK_SCALED[name]}", shrinks_from=4)
+        kills = Trial.KILL, Trial.IN_PLACE
+        yield from _rows(report, Trial.NO_FAILURE, *kills, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
 
 
 def rarer_state(session: Session, name: str) -> Iterator[Row]:

@@ -4,6 +4,7 @@ MEGATRON = "Run `make gpu-check`, which brings its own megatron-core."
 MORE_GPUS = "Use a machine with more GPUs, or list more in CUDA_VISIBLE_DEVICES."
 REAL_GPUS = "Run `make gpu-check` on real GPUs."
 ENGINE = "Use real GPUs, and install Transformer Engine (docs/gpus.md)."
+FP4 = "Use Blackwell or newer GPUs, and install Transformer Engine (docs/gpus.md)."
 FP8 = "Use Ada, Hopper or newer GPUs, and install Transformer Engine (docs/gpus.md)."
 MUON = (
     "Run `python -m benchmarks.gpu_check --only Muon` with Transformer Engine, "

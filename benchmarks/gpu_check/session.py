@@ -59,7 +59,8 @@ def needs(what: str, remedy: str) -> Row:
 class Machine:
     """The names of the GPUs (`cards`), and the versions of the libraries.
 
-    `has_fp8` says whether the GPUs support FP8 and Transformer Engine is installed.
+    `has_fp8` says whether the GPUs support FP8 and Transformer Engine is installed, and `has_fp4`
+    says the same of NVFP4 and MXFP8.
     """
 
     cards: tuple[str, ...]
@@ -68,6 +69,7 @@ class Machine:
     nccl: tuple[int, ...]
     has_fp8: bool
     is_emulated: bool
+    has_fp4: bool = False
 
     def __str__(self) -> str:
         libraries = f"torch {self.torch}, megatron-core {self.megatron}"
