@@ -7,6 +7,7 @@ from tests.emulator.engine import (
     activations,
     attention,
     enums,
+    fp4,
     fp8,
     gemm,
     norms,
@@ -43,7 +44,8 @@ class _Userbuffers:
 CommOverlap = CommOverlapP2P = CommOverlapHelper = _Userbuffers
 
 _exported = {name: each for name, each in vars(enums).items() if isinstance(each, EnumType)}
-for _module in activations, attention, fp8, gemm, norms, optimizers, packed, rope, router, softmax:
+_modules = activations, attention, fp4, fp8, gemm, norms, optimizers, packed, rope, router, softmax
+for _module in _modules:
     _exported |= kernels_of(_module)
 globals().update(_exported)
 

@@ -71,9 +71,9 @@ def te_general_grouped_gemm(
 
 def _operands(a, transpose_a, b, transpose_b):
     """Return plain tensors. FP8 is read from the bytes that run along the inner dimension."""
-    if fp8.is_fp8(a) != fp8.is_fp8(b):
+    if fp8.is_quantized(a) != fp8.is_quantized(b):
         raise RuntimeError("cuBLAS cannot multiply an FP8 matrix by one of another type.")
-    if not fp8.is_fp8(a):
+    if not fp8.is_quantized(a):
         return a, b
     a, b = fp8.values(a, columnwise=not transpose_a), fp8.values(b, columnwise=transpose_b)
     if (inner := _rows(a).shape[transpose_a]) % 16:

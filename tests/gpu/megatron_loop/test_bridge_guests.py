@@ -81,7 +81,7 @@ def test_full_fine_tuning_continues_at_reduced_tp(stock, tmp_path):
     check_like_stock(job, stock(*given, ranks=4, **STOCK))
 
 
-@pytest.mark.parametrize("recipe", ["fp8_delayed_scaling", "mxfp8"])
+@pytest.mark.parametrize("recipe", ["fp8_delayed_scaling", "mxfp8", "nvfp4"])
 def test_a_quantized_recipe_continues_at_reduced_tp(stock, tmp_path, recipe):
     model = f"{JOB} model.vocab_size=128 model.kv_channels=16 train.micro_batch_size=4"
     # Each TP degree would initialize other weights.

@@ -13,6 +13,7 @@ DELAYED = f"{FP8} --fp8-recipe delayed --fp8-amax-history-len 16 --fp8-amax-comp
 CURRENT = f"{FP8} --fp8-recipe tensorwise"
 BLOCKWISE = f"{FP8} --fp8-recipe blockwise --ffn-hidden-size 256"
 MXFP8 = f"{FP8} --fp8-recipe mxfp8 --seq-length 32 --max-position-embeddings 32"
+NVFP4 = "--fp4-format e2m1 --fp4-param-gather"
 GATHER = "--fp8-param-gather"
 PRECISION_AWARE = "--use-precision-aware-optimizer"
 JOBS = {
@@ -23,6 +24,7 @@ JOBS = {
     # From 0.21 on, this implies --reuse-grad-buf-for-mxfp8-param-ag.
     "mxfp8-gather": f"{MXFP8} {GATHER}",
     "mxfp8-gather-no-overlap": f"{MXFP8} {GATHER}".replace("--overlap-param-gather", ""),
+    "nvfp4-gather": MXFP8.replace("--fp8-format hybrid --fp8-recipe mxfp8", NVFP4),
     "delayed-gather": f"{DELAYED} {GATHER}",
     "current-gather": f"{CURRENT} {GATHER}",
     "blockwise-gather": f"{BLOCKWISE} {GATHER}",
@@ -78,12 +80,12 @@ def test_delayed_scaling_survives_a_kill_in_other_layouts(stock, tmp_path, name)
     [
         "delayed",
         "mxfp8",
-        *(pytest.param(it, marks=pytest.mark.chaos) for it in ("current", "blockwise")),
+        *(pytest.param(it, marks=pytest.mark.chaos) for it in ("current", "blockwise", "nvfp4")),
     ],
 )
 def test_frozen_weights_and_those_of_a_skipped_update_keep_their_scales(stock, tmp_path, name):
     script = Path(__file__).with_name("pretrain_stale_weights.py")
-    check_kill(stock, tmp_path, f"{JOBS[name]} {GATHER}", script=script)
+    check_kill(stock, tmp_path, JOBS[f"{name}-gather"], script=script)
 
 
 @pytest.mark.chaos

@@ -148,5 +148,6 @@ def _on_host(named):
 
 
 def _plain(tensor):
-    """In float32, the values of an FP8 tensor show any change of its bytes or scales."""
-    return tensor.dequantize(dtype=torch.float32) if hasattr(tensor, "_fp8_dtype") else tensor
+    """In float32, the values of a quantized tensor show any change of its bytes or scales."""
+    is_quantized = hasattr(tensor, "_fp8_dtype") or hasattr(tensor, "_fp4_dtype")
+    return tensor.dequantize(dtype=torch.float32) if is_quantized else tensor

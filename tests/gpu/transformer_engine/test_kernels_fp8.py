@@ -7,7 +7,13 @@ import torch
 
 from tests.emulator.forking import call
 
-RECIPES = "DelayedScaling", "Float8CurrentScaling", "Float8BlockScaling", "MXFP8BlockScaling"
+RECIPES = (
+    "DelayedScaling",
+    "Float8CurrentScaling",
+    "Float8BlockScaling",
+    "MXFP8BlockScaling",
+    "NVFP4BlockScaling",
+)
 
 
 def random(*shape):
@@ -40,8 +46,10 @@ def check_layers(name):
         scaling = getattr(recipe, name)()
         _, found = train(scaling, has_fp8_weights=has_fp8_weights, is_grouped=is_grouped)
         for rounded, exact in zip(found, train(None, is_grouped=is_grouped)[1], strict=True):
-            # With two or three bits of mantissa, a value is off by 3 to 5% on average.
-            assert 0.01 < (rounded - exact).norm() / exact.norm() < 0.08
+            # With two or three bits of mantissa, a value is off by 3 to 5% on average, and
+            # with FP4's one bit by 10%.
+            least, most = (0.1, 0.17) if "FP4" in name else (0.01, 0.08)
+            assert least < (rounded - exact).norm() / exact.norm() < most
 
 
 @pytest.mark.parametrize("name", RECIPES)
@@ -83,3 +91,18 @@ def check_blocks():
 
 def test_transformer_engines_python_reads_the_layout_of_blocks_and_scales():
     call(check_blocks, transformer_engine=True)
+
+
+def check_skipped_cast():
+    import transformer_engine.pytorch as engine
+
+    quantizer = engine.MXFP8Quantizer(engine.DType.kFloat8E4M3)
+    old, new = random(32, 32), 100 * random(32, 32)
+    cast = quantizer(old)
+    for skips, expected in (1.0, old), (0.0, new):
+        cast.quantize_(new, noop_flag=torch.full((1,), skips, device="cuda"))
+        assert torch.equal(cast.dequantize(), quantizer(expected).dequantize())
+
+
+def test_a_flag_on_the_gpu_skips_a_cast():
+    call(check_skipped_cast, transformer_engine=True)

@@ -1,8 +1,8 @@
-"""What a guest does differently in a job that computes in FP8.
+"""What a guest does differently in a job that computes in FP8 or FP4.
 
-FP8 scales belong to a shard and, with delayed scaling, to earlier steps. A guest has other shards
+Scales belong to a shard and, with delayed scaling, to earlier steps. A guest has other shards
 and keeps no state, so it receives its weights in the model's dtype and computes every scale from
-the tensor at hand. Its linear layers still multiply in FP8.
+the tensor at hand. Its linear layers still multiply in the job's precision.
 """
 
 from __future__ import annotations
@@ -14,9 +14,20 @@ from torch import Tensor
 
 _BLOCKS: Final = {"mxfp8": 32, "blockwise": 128}
 """The number of rows or columns that share a scale, by recipe."""
+_FP4_ALIGNMENT: Final = 128
+"""The multiple to which Megatron pads the tokens of experts for NVFP4's kernels."""
+SENT_FROM_MASTERS: Final = ("reuse_grad_buf_for_mxfp8_param_ag", "fp4_param_gather")
+"""The settings with which a guest gets the master weights in place of the parameters.
+
+MXFP8 rounds rows and columns separately, so neither gives the other. With an overlapped gather,
+such a job also updates all its parameters only during the next step. FP4 is too coarse to be
+rounded twice.
+"""
 _OFF_IN_GUESTS: Final = (
     "fp8_param_gather",
     "fp8_param",
+    "fp4_param_gather",
+    "fp4_param",
     "reuse_grad_buf_for_mxfp8_param_ag",
     # FP8 attention keeps an amax history even with current scaling.
     "fp8_dot_product_attention",
@@ -26,6 +37,8 @@ _OFF_IN_GUESTS: Final = (
 
 def alignment(flags: Mapping[str, Any]) -> int:
     """Return the multiple to which a guest pads each rank's MLP columns and tokens."""
+    if flags.get("fp4"):
+        return _FP4_ALIGNMENT
     return _BLOCKS.get(flags.get("fp8_recipe", ""), 16) if flags.get("fp8") else 1
 
 
@@ -39,19 +52,15 @@ def guest_flags(flags: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_quantized(tensor: Tensor) -> bool:
-    """Return whether a weight is stored in FP8, as with --fp8-param-gather."""
+    """Return whether a weight is stored in FP8 or FP4, as with --fp8-param-gather."""
     from megatron.core.fp8_utils import is_float8tensor
 
     return bool(is_float8tensor(tensor))
 
 
 def master_shard(parameter: Tensor, ddp_config: Any) -> Tensor | None:
-    """Return this rank's master weights of `parameter`, if a guest must get them in its place.
-
-    MXFP8 rounds rows and columns separately, so neither gives the other. And with an overlapped
-    gather, such a job updates even its unquantized parameters only during the next step.
-    """
-    is_needed = getattr(ddp_config, "reuse_grad_buf_for_mxfp8_param_ag", False)
+    """Return this rank's master weights of `parameter`, if a guest must get them in its place."""
+    is_needed = any(getattr(ddp_config, name, False) for name in SENT_FROM_MASTERS)
     return getattr(parameter, "main_param", None) if is_needed else None
 
 

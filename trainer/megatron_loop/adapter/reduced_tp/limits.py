@@ -30,7 +30,6 @@ _FLAGS = {
     "decoder_seq_length": "is for T5 and vision-language models, which are not GPTModels",
     "sft": "pads conversations by the parallel sizes, so a guest might get other samples",
     "use_megatron_fsdp": "leaves no rank with unsharded weights to send to a guest",
-    "fp4_param_gather": "keeps weights in a form that cannot be resharded",
     "qk_clip": "would miss the attention logits of a guest's samples",
     "save_wgrads_interval": "would save gradients that lack a guest's part",
     "export_kd_teacher_load": "loads a teacher, which a guest would lack",
@@ -39,6 +38,11 @@ _FLAGS = {
     "moe_virtual_expert_load_balance": "moves experts between the ranks of a full EP group",
     "moe_megakernel_backend": "runs the experts of a full EP group in one kernel",
 }
+# The arguments that forbid guests if those get the master weights.
+_FLAGS_OF_MASTERS = dict.fromkeys(
+    ("chunked_optimizer_state_offload", "offload_optimizer_states"),
+    "moves the master weights, which a guest needs, off the GPU",
+)
 # The arguments that only forbid a lower TP degree.
 _FLAGS_OF_DEGREE = {
     "moe_expert_capacity_factor": "drops tokens by how many each rank has",
@@ -89,6 +93,8 @@ def why_no_guests(args: Namespace) -> str:
     found = why_not(args) or next(given_flags(flags, _FLAGS), "")
     if not found and (tokenizer := flags.get("tokenizer_type") or "").startswith("Bert"):
         return f"--tokenizer-type {tokenizer} is for BERT and T5, which are not GPTModels"
+    if not found and any(map(flags.get, fp8.SENT_FROM_MASTERS)):
+        found = next(given_flags(flags, _FLAGS_OF_MASTERS), "")
     if not found and _is_layer_wise(flags):
         return "the layer-wise distributed optimizer has no shards for a guest's gradients"
     return found
@@ -149,26 +155,27 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
         yield "multi-token prediction divides the hidden size among the ranks"
     if args["multi_latent_attention"] and args["transformer_impl"] == "local":
         yield "without Transformer Engine, the down projections of MLA are divided evenly"
-    if args.get("fp8"):
+    if args.get("fp8") or args.get("fp4"):
         yield from _fp8_obstacles(args, padded(whole, degree))
     if whole.experts and padded(whole, degree).sequence != whole.sequence:
         yield from _router_obstacles(args)
 
 
 def _fp8_obstacles(args: dict[str, Any], own: Sizes) -> Iterator[str]:
-    """Yield the attention projections that FP8 cannot multiply. Only whole heads are padded."""
+    """Yield the attention projections that FP8 or FP4 cannot multiply, since heads stay whole."""
     heads, groups = own.heads // own.tensor, own.query_groups // own.tensor
     if args["multi_latent_attention"]:
         keys, values = args["qk_head_dim"], args["v_head_dim"]
         widths = [heads * it for it in (keys + args["qk_pos_emb_head_dim"], keys + values, values)]
     else:
         widths = [it * args["kv_channels"] for it in (heads, heads + 2 * groups)]
-    multiple = 32 if args.get("fp8_recipe") == "mxfp8" else 16
+    precision = "FP4" if args.get("fp4") else "FP8"
+    multiple = 32 if args.get("fp4") or args.get("fp8_recipe") == "mxfp8" else 16
     for width in widths:
         if width % multiple:
             yield (
-                f"at TP{own.tensor}, an attention projection has {width} columns per rank, and FP8 "
-                f"needs a multiple of {multiple}"
+                f"at TP{own.tensor}, an attention projection has {width} columns per rank, and "
+                f"{precision} needs a multiple of {multiple}"
             )
 
 
