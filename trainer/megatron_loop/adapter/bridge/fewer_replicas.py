@@ -16,7 +16,7 @@ from typing import Any
 
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs, rank_capacity
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -55,6 +55,7 @@ class FullJob:
         call()
         config = call.arguments["cfg"]
         cuda_graphs.switch_off(config.model)
+        rank_capacity.switch_off(config.model)
         ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
         if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
             ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)

@@ -26,8 +26,6 @@ _FLAGS = {
     "decrease_batch_size_if_needed": "makes the global batch depend on the number of replicas",
     "data_parallel_random_init": "gives each replica random states of its own",
     "use_torch_fsdp2": _SHARDS,
-    "moe_expert_rank_capacity_factor": _PADDING,
-    "moe_paged_stash": "plans its buffers for a fixed number of microbatches",
     "moe_enable_routing_replay": _PADDING,
     "mtp_loss_early_backward": _PADDING,
     "dsa_indexer_loss_coeff": _PADDING,

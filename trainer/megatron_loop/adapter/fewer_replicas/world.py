@@ -19,7 +19,7 @@ from fractions import Fraction
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs, rank_capacity
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
@@ -86,6 +86,7 @@ class World:
             )
         pin_bucket_size(args)
         cuda_graphs.switch_off(args)
+        rank_capacity.switch_off(args)
         return validated
 
     def with_real_sizes(self, call: Call) -> Any:
