@@ -170,3 +170,9 @@ def test_stored_settings_with_the_earlier_default_for_snapshots_still_load(loop)
     stored["megatron"]["max_snapshot_overhead"] = None
     config = load_settings(stored, "config.yaml")
     assert config.megatron.max_snapshot_overhead is None and not [*problems_of(config)]
+
+
+def test_resume_arguments_must_be_well_formed_and_are_refused_with_hooks():
+    stored = job_on("megatron").model_dump(mode="json", exclude_unset=True)
+    with pytest.raises(ValueError, match=r"(?s)chooses itself what it loads.*Write \{newest:"):
+        load_settings(stored, "job.yaml", ["megatron.resume_arguments=--load {newest}"])
