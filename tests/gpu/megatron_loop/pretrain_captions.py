@@ -126,11 +126,11 @@ class Captions(torch.utils.data.Dataset):
 class Loader:
     """The share of this rank's replica in each round of microbatches."""
 
-    def __init__(self, dataset, replicas):
+    def __init__(self, dataset, replicas, consumed):
         args = get_args()
         self.dataset, self.stride = dataset, args.micro_batch_size * args.data_parallel_size
         self.size = self.stride // replicas.size()
-        self.first = dist.get_rank(replicas) * self.size
+        self.first = consumed + dist.get_rank(replicas) * self.size
 
     def __next__(self):
         samples = [self.dataset[self.first + each] for each in range(self.size)]
@@ -150,7 +150,10 @@ def datasets_provider(parts, groups, sizes):
     if get_args().modules != "apart":
         return datasets
     (own,) = groups.values()
-    return [Loader(each, own.dp) for each in datasets]
+    state, consumed = global_vars.get_train_state(), (0, 0, 0)
+    if get_args().skip_consumed:
+        consumed = state.consumed_train_samples, state.consumed_valid_samples, 0
+    return [Loader(each, own.dp, first) for each, first in zip(datasets, consumed, strict=True)]
 
 
 def forward_step(groups, iterator, model):
@@ -316,6 +319,7 @@ def add_arguments(parser):
     group.add_argument("--encoder-tp", type=int, default=1)
     group.add_argument("--encoder-dp", type=int, default=0, help="only with --modules apart")
     group.add_argument("--freeze-encoder", action="store_true")
+    group.add_argument("--skip-consumed", action="store_true", help="or loaders start at sample 0")
     group.add_argument("--images", type=int, nargs="+", default=[1], help="how many a sample has")
     return parser
 

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 import torch
 
+from everstep.trainer.launch.exit_codes import ExitCode
 from tests.emulator.build import ROOT
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
@@ -115,6 +116,51 @@ def test_with_a_spare_a_job_ends_on_the_bits_of_stock_megatron(stock, tmp_path, 
     job = run_job(tmp_path, flags, gpus=gpus + 1, spares=1, faults=faults, **OPTIONS)
     check_same_bits(job, stock(flags, ranks=gpus, **OPTIONS))
     assert [plan["action"] for plan in job.entries("plan")] == ["CONTINUE", "SWAP_SPARE"]
+
+
+SAVES = "--save saved --load saved --save-interval 100 --skip-consumed"
+
+
+def run_until(iteration, folder, flags, **options):
+    job = run_job(folder, flags, f"--exit-interval {iteration}", **options, **OPTIONS)
+    assert (job.run.exit_code, len(job.run.steps)) == (ExitCode.SAVED, iteration), job.run.output
+    return job
+
+
+@pytest.mark.parametrize(("more", "gpus"), MODES.values(), ids=MODES)
+def test_a_checkpoint_leads_to_the_bits_of_stock_megatron(stock, tmp_path, more, gpus):
+    flags = f"{FLAGS} {TUNED} {SAVES} --modules {more}"
+    reference = stock(flags, ranks=gpus, **OPTIONS)
+    run_until(3, tmp_path, flags, gpus=gpus)
+    job = run_job(tmp_path, flags, gpus=gpus, **OPTIONS)
+    check_same_bits(job, reference)
+    assert list(job.ranks.steps) == [4, 5, 6]
+
+
+@pytest.mark.parametrize(
+    ("more", "gpus"),
+    [(f"colocated {TP2}", 4), ("apart --encoder-dp 1", 3)],
+    ids=["colocated", "apart"],
+)
+def test_the_checkpoint_of_a_shrunken_job_loads_at_full_size(stock, tmp_path, more, gpus):
+    flags = f"{FLAGS} {SMOOTH} {SAVES} --modules {more}"
+    reference = stock(flags, ranks=gpus, **OPTIONS)
+    first = run_until(3, tmp_path, flags, gpus=gpus, faults=[kill(1, "backward", 1)])
+    assert len(first.processes[-1]) == 2
+    job = run_job(tmp_path, flags, gpus=gpus, **OPTIONS)
+    assert (len(job.processes[-1]), list(job.ranks.steps)) == (gpus, [4, 5, 6]), job.run.output
+    check_like_stock(job, reference)
+
+
+def test_a_checkpoint_loads_on_as_many_ranks_with_other_sizes_of_the_modules(stock, tmp_path):
+    flags = f"{FLAGS} {SMOOTH} {SAVES} --modules apart --encoder-dp 2"
+    reference = stock(flags, ranks=4, **OPTIONS)
+    faults = [kill(1, "backward", 1), kill(3, "forward", 3)]
+    run_until(3, tmp_path, flags, gpus=4, faults=faults)
+    job = run_job(tmp_path, flags, gpus=4, faults=faults, **OPTIONS)
+    assert sizes(job) == [(2, 2), (1, 2), (2, 2), (2, 1)], job.run.output
+    assert list(job.ranks.steps) == [4, 5, 6], job.run.output
+    check_like_stock(job, reference)
 
 
 def test_dinov2_and_distilgpt2_learn_to_caption_shapes_through_two_lost_gpus(stock, tmp_path):

@@ -6,6 +6,7 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import CONTAINER
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.mimo.checkpoints import ModuleSizes
 from everstep.trainer.megatron_loop.adapter.mimo.fewer_replicas import FullJob, MimoRank
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids, without_nccl
@@ -55,6 +56,10 @@ MIMO_FEWER_REPLICAS: Final = Feature(
             VALIDATE: FullJob.validate,
             "train(pg_collection)": FullJob.train,
             f"{CONTAINER}.get_model_world_size?": FullJob.model_world_size,  # From 0.21 on.
+        },
+        ModuleSizes: {
+            "train": ModuleSizes.train,
+            "megatron.training.checkpointing:_load_base_checkpoint?": ModuleSizes.read_checkpoint,
         },
         MimoRank: {
             "build_train_valid_test_datasets": MimoRank.build_loaders,

@@ -21,6 +21,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import pin_bucket_size
 from everstep.trainer.megatron_loop.adapter.mimo import bridges as mimo_bridges
+from everstep.trainer.megatron_loop.adapter.mimo.checkpoints import ModuleSizes
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import DealtLoader
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -40,7 +41,8 @@ def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[],
     grids = SmallerGrids({full.ranks: smaller.ranks for full, smaller in now.items()})
     rank = MimoRank(now, int(os.environ["RANK"]), grids)
     full = FullJob(modules[-1].ranks.stop, rank.language)
-    hooks.attach(grids, rank, full, Padding(rank.replicas))
+    sizes = ModuleSizes(tuple(module.replicas for module in now.values()))
+    hooks.attach(grids, rank, full, sizes, Padding(rank.replicas))
     return rank.replicas
 
 
