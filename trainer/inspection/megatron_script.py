@@ -43,7 +43,7 @@ from everstep.trainer.megatron_loop.adapter import (
     preloading,
     reading,
 )
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
     why_exact_batch,
     why_no_recomputation,
@@ -204,7 +204,7 @@ def _flags(
 ) -> Flags:
     notes = found.notes
     if getattr(args, "bridge", False):
-        library.use(Bridge())
+        library.use(BridgeMimo() if grids.modules else Bridge())
     if why := features.why_no_hooks():
         raise NoHooks(why)
     if grids.all and (why := MIMO.why_off()):

@@ -25,9 +25,9 @@ optimizer.adam_eps=1e-3"""
 HIDDEN, FFN, GROUP_ROWS, VOCABULARY, LAYERS = 32, 64, 16, 128, 2
 
 
-def run_recipe(folder, *overrides, **options):
+def run_recipe(folder, *overrides, script=RECIPE, **options):
     with bridge.with_bridge():
-        return run_job(folder, *overrides, script=RECIPE, transformer_engine=True, **options)
+        return run_job(folder, *overrides, script=script, transformer_engine=True, **options)
 
 
 def everstep(folder, *line, gpus=1):

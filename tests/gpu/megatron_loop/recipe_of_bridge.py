@@ -3,7 +3,7 @@
 The recipe pretrains a small GPT. With `peft=LoRA`, `DoRA` or `none`, and `base=FOLDER`, it
 fine-tunes the Hugging Face model in that directory on the JSONL files next to it, and writes the
 trained model's logits for `PROBE` to logits.pt. With `builder=True`, the GPT has a model config
-instead of a provider.
+instead of a provider. With `teacher=True`, it learns from a deeper GPT.
 """
 
 import ast
@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 from megatron.bridge import AutoBridge
 from megatron.bridge.data.builders import GPTSFTDatasetConfig
+from megatron.bridge.models.distillation_provider import convert_to_distillation_provider
 from megatron.bridge.models.gpt.model_config import BridgeGPTModelConfig
 from megatron.bridge.models.gpt_provider import GPTModelProvider
 from megatron.bridge.models.transformer_config import TransformerConfig
@@ -23,8 +24,10 @@ from megatron.bridge.peft.dora import DoRA
 from megatron.bridge.peft.lora import LoRA
 from megatron.bridge.training import config as sections
 from megatron.bridge.training.callbacks import Callback
+from megatron.bridge.training.distill import distill
 from megatron.bridge.training.finetune import finetune
 from megatron.bridge.training.gpt_step import forward_step
+from megatron.bridge.training.post_training.distillation import ModelOptDistillConfig
 from megatron.bridge.training.pretrain import pretrain
 from megatron.core.datasets.gpt_dataset import MockGPTLowLevelDataset
 
@@ -96,6 +99,17 @@ def fine_tuning(kind, base):
     return config
 
 
+def add_teacher(config):
+    teacher = pretraining().model
+    teacher.num_layers, teacher.init_method_std = 3, 0.3
+    losses = ModelOptDistillConfig(
+        intermediate_layer_pairs=[("decoder.layers.0", "decoder.layers.1")]
+    )
+    config.model = convert_to_distillation_provider(config.model, teacher, losses)
+    # Assignments now reach the teacher too.
+    config.model.vocab_size, config.model.cross_entropy_loss_fusion = VOCABULARY, False
+
+
 def add_parameter(chunks):
     """The base model's checkpoint lacks it."""
     chunks[0].extra = torch.nn.Parameter(torch.randn(8))
@@ -116,6 +130,8 @@ class AfterTraining(Callback):
 def main(given):
     kind, base = given.pop("peft", None), given.pop("base", None)
     config = fine_tuning(kind, base) if kind else pretraining(given.pop("builder", False))
+    if has_teacher := given.pop("teacher", None):
+        add_teacher(config)
     # Apex is not installed.
     config.model.gradient_accumulation_fusion = False
     if given.pop("extra", None):
@@ -125,6 +141,8 @@ def main(given):
         setattr(reduce(getattr, path, config), field, ast.literal_eval(value))
     if kind:
         finetune(config, forward_step, callbacks=[AfterTraining()])
+    elif has_teacher:
+        distill(config)
     else:
         pretrain(config, forward_step)
 

@@ -10,7 +10,10 @@ from tests.emulator.build import CannotEmulate
 FOLDERS = (add_on("bridge"), add_on("optional"))
 """Bridge with its own version of transformers, and the packages that it shares with other tests."""
 PATH = os.pathsep.join(map(str, FOLDERS))
-MODULES = ("megatron.bridge.training.finetune", "megatron.bridge.training.gpt_step")
+MODULES = tuple(
+    f"megatron.bridge.training.{name}"
+    for name in ("finetune", "gpt_step", "pretrain_megatron_mimo")
+)
 
 
 @contextmanager
@@ -29,7 +32,12 @@ def is_wanted():
 
 def watch(wrap, recorder):
     """Send the calls of Bridge's loop to a recorder, with the arguments of Megatron-LM's."""
-    from megatron.bridge.training import pretrain, train
+    from megatron.bridge.training import (
+        pretrain,
+        pretrain_megatron_mimo,
+        train,
+        train_megatron_mimo,
+    )
 
     def counted(watcher):
         def watched(call, **given):
@@ -38,7 +46,12 @@ def watch(wrap, recorder):
 
         return watched
 
+    def train_mimo(call, model, **given):
+        return recorder._train(call, [model], **given)
+
     wrap("train", recorder._train, pretrain)
-    wrap("checkpoint_and_decide_exit", counted(recorder._end_step), train)
-    wrap("train_step", counted(recorder._train_step), train)
-    wrap("training_log", counted(recorder._training_log), train)
+    wrap("train_megatron_mimo", train_mimo, pretrain_megatron_mimo)
+    for loop, step in (train, "train_step"), (train_megatron_mimo, "train_step_megatron_mimo"):
+        wrap("checkpoint_and_decide_exit", counted(recorder._end_step), loop)
+        wrap(step, counted(recorder._train_step), loop)
+        wrap("training_log", counted(recorder._training_log), loop)

@@ -14,7 +14,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
 from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
     FEWER_REPLICAS,
@@ -44,7 +44,10 @@ _IN_LEVELS: Final = (
 
 def in_order() -> tuple[Feature, ...]:
     """Return the features for this process's library. Each one's hooks wrap those before it."""
-    if isinstance(library.current(), Bridge):
+    if isinstance(library.current(), BridgeMimo):
+        layouts, loop = [MIMO], [bridge.BRIDGE, bridge.BRIDGE_MIMO]
+        same_inputs = inputs.BRIDGE_SAME_INPUTS
+    elif isinstance(library.current(), Bridge):
         layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]
         loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
         same_inputs = inputs.BRIDGE_SAME_INPUTS

@@ -22,6 +22,9 @@ _IMPORTED_BY: Final = {
     "megatron.training.arguments:parse_args": "megatron.training.initialize",  # Up to 0.17.
     "megatron.training.arguments:validate_args": "megatron.training.initialize",
     "megatron.training.training:pretrain": "megatron.training",
+    "megatron.bridge.training.train:save_checkpoint_and_time": (
+        "megatron.bridge.training.train_megatron_mimo"
+    ),
 }
 """The modules through which a function is called, and which have imported it by name."""
 

@@ -24,7 +24,7 @@ from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.batches.recorder import BatchRecorder
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.exits import python_exit
 from everstep.trainer.megatron_loop.adapter.exits.feature import BRIDGE_EXITS, EXITS, AfterTraining
 from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
@@ -60,10 +60,10 @@ from everstep.trainer.process.gpu_metrics import forget_peak_memory
 from everstep.trainer.script.tracebacks import is_device_error
 
 
-def install_hooks(*, is_bridge: bool) -> None:
+def install_hooks(*, is_bridge: bool, is_mimo: bool) -> None:
     """Patch the script's Megatron, once for all generations of this process."""
     if is_bridge:
-        library.use(Bridge())
+        library.use(BridgeMimo() if is_mimo else Bridge())
     # This node may have another Megatron than the machine that read the script's flags.
     for note in features.check():
         print(f"everstep: {note}")

@@ -329,7 +329,8 @@ class Rank:
                 if isinstance(order, Assignment):
                     self._watch = Watch(replace(self._gpu, index=index), order, self._link)
                 if is_first:
-                    install_hooks(is_bridge=order.config.megatron.bridge)
+                    megatron = order.config.megatron
+                    install_hooks(is_bridge=megatron.bridge, is_mimo=bool(megatron.modules))
                     self._listen()
                 self._visible_index = index
         elif isinstance(order, Assignment):

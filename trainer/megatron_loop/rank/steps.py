@@ -33,6 +33,7 @@ from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
@@ -108,7 +109,8 @@ class Steps:
         # Megatron measures --exit-duration-in-mins by the wall clock.
         spec = assignment.spec
         job_started = time.time() - (spec.clock.now() - spec.started_at)  # noqa: TID251
-        loop = BridgeLoop if assignment.config.megatron.bridge else MegatronLoop
+        of_bridge = MimoLoop if assignment.config.megatron.modules else BridgeLoop
+        loop = of_bridge if assignment.config.megatron.bridge else MegatronLoop
         self._loop: BridgeLoop | MegatronLoop = loop(self, job_started)
         self._reports = StepReports(assignment, link)
         resources.callback(self._reports.close)

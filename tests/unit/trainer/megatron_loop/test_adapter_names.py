@@ -44,7 +44,7 @@ def test_only_the_adapter_imports_megatron():
     ] == []
 
 
-@pytest.mark.parametrize("kind", [library.Library, features.Bridge])
+@pytest.mark.parametrize("kind", [library.Library, features.Bridge, features.BridgeMimo])
 def test_hooks_declare_the_parameters_that_they_use(monkeypatch, kind):
     monkeypatch.setattr(library, "_current", kind())
     tables = (table for it in features.in_order() for table in (it.permanent, *it.hooks.values()))

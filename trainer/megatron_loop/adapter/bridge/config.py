@@ -8,23 +8,22 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
-from dataclasses import fields
+from dataclasses import fields, is_dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.megatron_loop.adapter import installation
-from everstep.trainer.megatron_loop.adapter.imports import when_imported
+from everstep.trainer.megatron_loop.adapter.bridge import mimo_config
+from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, when_imported
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
-VALIDATE: Final = "megatron.bridge.training.pretrain:runtime_config_update(cfg)"
-_VALIDATE_MIMO: Final = (
-    "megatron.bridge.training.pretrain_megatron_mimo:megatron_mimo_runtime_config_update"
-)
+VALIDATE: Final = "runtime_config_update(cfg)"
+PRETRAIN_MIMO: Final = "megatron.bridge.training.pretrain_megatron_mimo"
 _SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
 """The sections of Bridge's ConfigContainer whose fields are read as Megatron flags. If several have
 the same field, the last one wins."""
@@ -49,19 +48,26 @@ def intercept(validate: Callable[[Call], NoReturn], end: Callable[[NoHooks], NoR
     Importing Bridge is slow, so the wrappers are installed only when the script imports it.
     """
 
-    def refuse(_: Call) -> NoReturn:
-        why = (
-            "the script calls Bridge's pretrain_megatron_mimo, which has its own loop; train the "
-            "MIMO model with Megatron-LM's pretrain"
-        )
-        end(NoHooks(why))
+    def check_iterators(call: Call) -> Any:
+        if not mimo_config.can_resume(call.arguments["build_data_iterators_fn"]):
+            why = (
+                "Bridge cannot resume with the script's build_data_iterators_fn; let it take "
+                "train_state, and start at its consumed samples"
+            )
+            end(NoHooks(why))
+        return call()
 
-    def patch(name: Name, wrapper: Callable[[Call], NoReturn]) -> None:
+    def patch(name: Name, wrapper: Callable[[Call], Any]) -> None:
         if missing := name.missing():
             end(NoHooks(f"this Megatron Bridge lacks {missing}; use version 0.7 or 0.8"))
         around(*name.place(), wrapper)
 
-    for name, wrapper in (Name.parse(VALIDATE), validate), (Name.parse(_VALIDATE_MIMO), refuse):
+    for text, wrapper in (
+        (f"{BRIDGE_LOOP}:{VALIDATE}", validate),
+        (f"{PRETRAIN_MIMO}:megatron_mimo_{VALIDATE}", validate),
+        (f"{PRETRAIN_MIMO}:pretrain_megatron_mimo(build_data_iterators_fn)", check_iterators),
+    ):
+        name = Name.parse(text)
         when_imported(name.module, partial(patch, name, wrapper))
 
 
@@ -71,6 +77,10 @@ def validated(
     """Let Bridge validate its configuration, and return that as flags."""
     config = call.arguments["cfg"]
     notes.extend(switch_off(config))
+    if mimo_config.is_mimo(config):
+        call()
+        mimo_config.build_grids(config)
+        return flags_of(config)
     before = flags_of(config)
     set_world_size(before)
     call()
@@ -113,7 +123,7 @@ def flags_of(config: Any) -> Namespace:
 
     flags = vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
     for part in _parts(config):
-        flags |= {field.name: getattr(part, field.name, None) for field in fields(part)}
+        flags |= {name: getattr(part, name, None) for name in _field_names(part)}
     flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
     flags |= {
         "bridge": True,
@@ -128,6 +138,8 @@ def flags_of(config: Any) -> Namespace:
         "has_varying_lengths": not isinstance(config.dataset, GPTDatasetConfig),
         **_start(config),
     }
+    if mimo_config.is_mimo(config):
+        flags |= mimo_config.flags_of(config)
     return Namespace(**flags)
 
 
@@ -135,13 +147,21 @@ def set_flags(config: Any, flags: dict[str, Any]) -> None:
     """Assign Megatron-LM's `flags` in every section of `config` that has a field for them."""
     named = flags | {name: flags[flag] for flag, name in _RENAMED.items() if flag in flags}
     for part in *_parts(config), config.logger, config.rerun_state_machine:
-        for name in named.keys() & {field.name for field in fields(part)}:
+        for name in named.keys() & _field_names(part):
             setattr(part, name, named[name])
 
 
 def _parts(config: Any) -> list[Any]:
-    model = getattr(config.model, "transformer", config.model)
-    return [*(getattr(config, name) for name in _SECTIONS), model, config.model]
+    inner = [getattr(config.model, "transformer", config.model)]
+    if mimo_config.is_mimo(config):
+        inner = [*mimo_config.language_parts(config)]
+    return [*(getattr(config, name) for name in _SECTIONS), *inner, config.model]
+
+
+def _field_names(part: Any) -> set[str]:
+    """Return the fields of all classes of `part`. A DistillationProvider gets its base late."""
+    kinds = (kind for kind in type(part).__mro__ if is_dataclass(kind))
+    return {field.name for kind in kinds for field in fields(kind)}
 
 
 def _start(config: Any) -> dict[str, Any]:
@@ -160,6 +180,8 @@ def _start(config: Any) -> dict[str, Any]:
 
 def _obstacles(config: Any) -> Iterator[str]:
     """Yield the reasons, beyond its flags, for which the job cannot run on fewer replicas."""
+    if mimo_config.is_mimo(config):
+        yield "Bridge's MIMO loop divides each microbatch evenly among the replicas of a module"
     if config.dist.use_decentralized_pg:
         yield "with dist.use_decentralized_pg, a snapshot fits only the same number of ranks"
     if config.dist.eval_context_parallel_size is not None:
@@ -175,6 +197,8 @@ def _obstacles_to_guests(config: Any) -> Iterator[str]:
     """Yield the reasons, beyond its flags, for which no replica can run at reduced TP."""
     if config.peft is not None:
         yield "config.peft adds adapters, which everstep cannot reshard to another TP degree"
+    if getattr(config.model, "teacher", None) is not None:
+        yield "distillation adds a teacher, which everstep cannot reshard to another TP degree"
     if getattr(config.model, "restore_modelopt_state", False):
         yield "model.restore_modelopt_state loads quantizers whose state a guest would lack"
     if getattr(getattr(config, "tensor_inspect", None), "enabled", False):

@@ -6,9 +6,15 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.bridge.config import VALIDATE
 from everstep.trainer.megatron_loop.adapter.bridge.fewer_replicas import FullJob
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, silence_errors
+from everstep.trainer.megatron_loop.adapter.bridge.library import (
+    SETUP_MIMO,
+    TRAIN_MIMO,
+    Bridge,
+    silence_errors,
+)
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads, load_base_model
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
+from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop, resize
 from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import NEEDS_ALL_GPUS
@@ -31,20 +37,18 @@ BRIDGE: Final = Feature(
     "following Megatron Bridge's loop",
     permanent={
         # A failed or paused rank keeps its connections, or its peers would report failures too.
-        f"{_TRAINING}.pretrain:_cleanup_after_pretrain_failure": lambda _: None,
+        "_cleanup_after_pretrain_failure": lambda _: None,
         f"{_TRAINING}.initialize:compile_helpers": workarounds.compile_helpers,
         f"{_SETUP}:_load_checkpoint_from_path(model)": load_base_model,
     },
     hooks={
-        Bridge: {VALIDATE: Bridge.validate, f"{_TRAINING}.pretrain:setup(state)": Bridge.set_up},
+        Bridge: {VALIDATE: Bridge.validate, "setup(state)": Bridge.set_up},
         BridgeLoop: {
-            f"{_SETUP}:create_checkpoint_manager": BridgeLoop.create_manager,
+            "create_checkpoint_manager": BridgeLoop.create_manager,
             f"{_SETUP}:setup_optimizer": BridgeLoop.set_up_optimizer,
             # This is Bridge's first call after it has loaded a checkpoint, or would have.
             f"{_SETUP}:_update_model_config_funcs(model, optimizer)": BridgeLoop.model_built,
-            "train(model, optimizer, scheduler, train_data_iterator, pg_collection)": (
-                BridgeLoop.keep_time_limit
-            ),
+            "train(model, optimizer, train_data_iterator)": BridgeLoop.keep_time_limit,
             "train_step(optimizer)": BridgeLoop.keep_metrics,
             "evaluate": BridgeLoop.log_step_first,
             "save_checkpoint_and_time": BridgeLoop.log_step_first,
@@ -52,15 +56,15 @@ BRIDGE: Final = Feature(
         },
         BridgeLoads: {
             VALIDATE: BridgeLoads.validate,
-            f"{_SETUP}:create_checkpoint_manager": BridgeLoads.create_manager,
-            f"{_SETUP}:_should_load_checkpoint": BridgeLoads.should_load,
+            "create_checkpoint_manager": BridgeLoads.create_manager,
+            "_should_load_checkpoint": BridgeLoads.should_load,
             f"{_SETUP}:_load_checkpoint_from_path": BridgeLoads.load,
             f"{_SETUP}:maybe_load_dataloader_state": BridgeLoads.restore_data_loader,
         },
         FinishedData: {
             f"{_SAMPLER}.__init__(total_samples, consumed_samples)": FinishedData.create_sampler
         },
-        LoggerHooks: {f"{_TRAINING}.pretrain:setup(state)": LoggerHooks.set_up_bridge},
+        LoggerHooks: {"setup(state)": LoggerHooks.set_up_bridge},
         MostRecent: {
             f"{_TRAINING}.checkpointing:cleanup_old_non_persistent_checkpoint"
             "(save_dir, leave_ckpt_num, max_iteration?)?": (MostRecent.delete_older)
@@ -68,7 +72,7 @@ BRIDGE: Final = Feature(
         Waits: {VALIDATE: Waits.read_bridge_config},
     },
     uses=(
-        f"{_TRAINING}.pretrain:logger",
+        *in_module(f"{_TRAINING}.pretrain", "logger", "train(scheduler, pg_collection)"),
         *in_module(
             f"{_TRAINING}.checkpointing",
             "is_empty_async_queue",
@@ -76,6 +80,42 @@ BRIDGE: Final = Feature(
         ),
     ),
     set_up=silence_errors,
+)
+
+BRIDGE_MIMO: Final = Feature(
+    "following Megatron Bridge's MIMO loop",
+    hooks={
+        MimoLoop: {
+            "setup(build_data_iterators_fn)": MimoLoop.set_up,
+            "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler.__init__": (
+                MimoLoop.note_scheduler
+            ),
+            f"{SETUP_MIMO}:_update_megatron_mimo_model_config_funcs(model, optimizer)": (
+                MimoLoop.note_model
+            ),
+            # This is the first call after the load of a checkpoint, or in its place.
+            f"{_TRAINING}.state:GlobalState.initialize_async_checkpoint_worker": (
+                MimoLoop.model_loaded
+            ),
+            f"{TRAIN_MIMO}:forward_backward_pipelining_without_interleaving": MimoLoop.run_schedule,
+            "checkpoint_and_decide_exit": MimoLoop.stop_if_told,
+        },
+        BridgeLoads: {
+            "create_checkpoint_manager": BridgeLoads.create_mimo_manager,
+            f"{SETUP_MIMO}:is_hf_checkpoint_dir?": BridgeLoads.should_load,
+        },
+    },
+    uses=(
+        "train(schedulers, megatron_mimo_infra)",
+        "save_checkpoint_and_time(module_name)",
+        "megatron.core.rerun_state_machine:RerunDataIterator.advance",
+        "megatron.core.timers:Timer._started",
+        *in_module(
+            f"{_TRAINING}.megatron_mimo_parallel_utils",
+            "get_active_module_pg",
+            "unwrap_megatron_mimo_model",
+        ),
+    ),
 )
 
 BRIDGE_FEWER_REPLICAS: Final = Feature(
@@ -117,7 +157,7 @@ BRIDGE_GUESTS: Final = Feature(
         BridgeGuestLoop: {
             VALIDATE: BridgeGuestLoop.change_arguments,
             f"{_SETUP}:setup_optimizer(model)": BridgeGuestLoop.set_up,
-            f"{_SETUP}:_should_load_checkpoint": BridgeGuestLoop.should_load,
+            "_should_load_checkpoint": BridgeGuestLoop.should_load,
             "train(forward_step_func, model, train_data_iterator, pg_collection)": (
                 BridgeGuestLoop.train
             ),

@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.bridge import mimo_calls
+from everstep.trainer.megatron_loop.adapter.bridge.config import PRETRAIN_MIMO
+from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+SETUP_MIMO: Final = "megatron.bridge.training.setup_megatron_mimo"
+TRAIN_MIMO: Final = "megatron.bridge.training.train_megatron_mimo"
+
+
+def _in(module: str, *names: str) -> dict[str, str]:
+    return dict(zip(names, in_module(module, *names), strict=True))
 
 
 class Bridge(library.Library):
@@ -28,9 +38,17 @@ class Bridge(library.Library):
         "num_floating_point_operations": (
             "megatron.bridge.training.utils.flop_utils:num_floating_point_operations"
         ),
-    } | {
-        name: f"megatron.bridge.training.checkpointing:{name}"
-        for name in ("save_checkpoint", *library.IN_CHECKPOINTING)
+        **_in(
+            "megatron.bridge.training.checkpointing", "save_checkpoint", *library.IN_CHECKPOINTING
+        ),
+        # Megatron-LM has no counterparts of these.
+        **_in(
+            "megatron.bridge.training.pretrain",
+            *("_pretrain", "runtime_config_update", "setup", "_cleanup_after_pretrain_failure"),
+        ),
+        **_in(
+            "megatron.bridge.training.setup", "create_checkpoint_manager", "_should_load_checkpoint"
+        ),
     }
     LOGGED_MICROBATCHES: ClassVar[str] = (
         "megatron.bridge.training.utils.train_utils:get_num_microbatches"
@@ -56,6 +74,10 @@ class Bridge(library.Library):
     def first_iteration(self) -> int:
         return int(self.counters().step)
 
+    def seq_length(self) -> int:
+        """Return the number of tokens in a sample."""
+        return int(self.state.cfg.model.seq_length)
+
     def is_saving(self) -> bool:
         from megatron.bridge.training.checkpointing import is_empty_async_queue
 
@@ -73,6 +95,34 @@ class Bridge(library.Library):
     def set_up(self, call: Call) -> Any:
         self.state, self._arguments = call.arguments["state"], None
         return call()
+
+
+class BridgeMimo(Bridge):
+    """Access to `pretrain_megatron_mimo`, which saves and evaluates with the usual loop's code."""
+
+    ELSEWHERE: ClassVar[dict[str, str]] = Bridge.ELSEWHERE | {
+        "_pretrain": f"{PRETRAIN_MIMO}:pretrain_megatron_mimo",
+        "runtime_config_update": f"{PRETRAIN_MIMO}:megatron_mimo_runtime_config_update",
+        "setup": f"{PRETRAIN_MIMO}:setup_megatron_mimo",
+        "setup_model_and_optimizer": (
+            "megatron.bridge.models.megatron_mimo:build_megatron_mimo_model"
+        ),
+        "_should_load_checkpoint": f"{SETUP_MIMO}:checkpoint_exists",
+        "train": f"{PRETRAIN_MIMO}:train_megatron_mimo",
+        "train_step": f"{TRAIN_MIMO}:train_step_megatron_mimo",
+        **_in(PRETRAIN_MIMO, "_cleanup_after_pretrain_failure"),
+        **_in(SETUP_MIMO, "create_checkpoint_manager"),
+        **_in(TRAIN_MIMO, "training_log", "checkpoint_and_decide_exit"),
+        **_in("megatron.bridge.data.megatron_mimo.loaders", "build_pretraining_data_loader"),
+        **_in(
+            mimo_calls.__name__,
+            "get_forward_backward_func",
+            "build_train_valid_test_data_iterators",
+        ),
+    }
+
+    def seq_length(self) -> int:
+        return int(self.state.cfg.dataset.seq_length)
 
 
 def silence_errors() -> None:

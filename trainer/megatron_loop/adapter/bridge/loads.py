@@ -33,6 +33,13 @@ class BridgeLoads:
         around(manager := call(), "load", self.load)
         return manager
 
+    def create_mimo_manager(self, call: Call) -> Any:
+        """With non-persistent checkpoints, the MIMO loop loads without asking `should_load`."""
+        manager = call()
+        if self._should_load is False:
+            around(manager, "load", lambda _: None)
+        return manager
+
     def should_load(self, call: Call) -> Any:
         return self.load(call) if self._should_load is None else self._should_load
 

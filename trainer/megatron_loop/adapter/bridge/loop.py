@@ -65,18 +65,23 @@ class BridgeLoop(TrainingLoop):
     def save(self) -> None:
         from megatron.bridge.training import train
 
-        given = self._train_arguments
+        given, (model, scheduler, named) = self._train_arguments, self._save_arguments()
         train.save_checkpoint_and_time(
             self._bridge.state,
-            given["model"],
+            model,
             given["optimizer"],
-            given["scheduler"],
+            scheduler,
             self._state.flops,
             self._manager,
             train_data_iterator=given["train_data_iterator"],
-            pg_collection=given["pg_collection"],
-            callback_manager=given.get("callback_manager"),
+            **named,
         )
+
+    def _save_arguments(self) -> tuple[list[Any], Any, dict[str, Any]]:
+        """Return the model, the scheduler and the further keywords with which this loop saves."""
+        given = self._train_arguments
+        named = {name: given.get(name) for name in ("pg_collection", "callback_manager")}
+        return given["model"], given["scheduler"], named
 
     def finish_saving(self) -> None:
         self._manager.finalize_async_saves(state=self._bridge.state, blocking=True, terminate=True)
@@ -90,11 +95,13 @@ class BridgeLoop(TrainingLoop):
         return built
 
     def model_built(self, call: Call) -> None:
-        given = call.arguments
-        self._state = BridgeState(given["model"], given["optimizer"], self._scheduler)
+        self._announce_model(call.arguments["model"], call.arguments["optimizer"])
+        call()
+
+    def _announce_model(self, model: list[Any], optimizer: Any) -> None:
+        self._state = BridgeState(model, optimizer, self._scheduler)
         self._count()
         self._listener.model_built(self._state)
-        call()
 
     def keep_time_limit(self, call: Call) -> Any:
         # A restart does not reset the job's time limit.
@@ -103,19 +110,24 @@ class BridgeLoop(TrainingLoop):
         return call()
 
     def keep_metrics(self, call: Call) -> Any:
-        losses, is_skipped, _, should_exit, _, grad_norm, *_ = result = call()
+        result = call()
         # Bridge's own logging may be switched off, so the metrics are taken here.
-        if not should_exit:
-            logged = self._logged(call.arguments["optimizer"], losses, grad_norm, bool(is_skipped))
+        if metrics := self._metrics_in(result):
+            logged = self._logged(call.arguments["optimizer"], *metrics)
             before = self._bridge.counters().floating_point_operations_so_far
             self._uncounted = self._bridge.iteration(call), logged, before
         return result
+
+    def _metrics_in(self, result: Any) -> tuple[Any, Any, bool] | None:
+        """Return a complete step's losses, its gradient norm, and whether it made no update."""
+        losses, is_skipped, _, should_exit, _, grad_norm, *_ = result
+        return None if should_exit else (losses, grad_norm, bool(is_skipped))
 
     def _log_step(self) -> None:
         """Log the last step. Later hooks call this, as Bridge counts FLOPs after `train_step`."""
         if self._uncounted is not None:
             (step, logged, before), self._uncounted = self._uncounted, None
-            counters, length = self._bridge.counters(), self._bridge.state.cfg.model.seq_length
+            counters, length = self._bridge.counters(), self._bridge.seq_length()
             # The step may have deferred some of its batch, or caught up.
             if samples := range(logged.samples.start, counters.consumed_train_samples):
                 logged = logged._replace(samples=samples, tokens=len(samples) * length)
@@ -141,7 +153,7 @@ class BridgeLoop(TrainingLoop):
             rates[-1] if rates else None,
             float(self._state.loss_scale) if model.fp16 else None,
             samples,
-            len(samples) * model.seq_length,
+            len(samples) * self._bridge.seq_length(),
             self._bridge.state.cfg.logger.tensorboard_log_interval,
         )
 

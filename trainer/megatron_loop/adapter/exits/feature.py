@@ -71,4 +71,4 @@ def _feature(pretrain: str) -> Feature:
 
 
 EXITS: Final = _feature("pretrain?")
-BRIDGE_EXITS: Final = _feature("megatron.bridge.training.pretrain:_pretrain?")
+BRIDGE_EXITS: Final = _feature("_pretrain?")

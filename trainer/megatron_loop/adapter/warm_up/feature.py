@@ -57,7 +57,7 @@ BRIDGE_WARM_UP: Final = Feature(
             **_IN_BOTH_LOOPS,
             bridge_config.VALIDATE: SingleStep.validate_bridge,
             f"{_BRIDGE}.initialize:compile_helpers": SingleStep.skip,
-            f"{_BRIDGE}.setup:_should_load_checkpoint": SingleStep.skip,
+            "_should_load_checkpoint": SingleStep.skip,
             f"{_BRIDGE}.setup:_load_checkpoint_from_path": SingleStep.skip,
         }
     },
