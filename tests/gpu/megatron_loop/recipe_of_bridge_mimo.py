@@ -1,7 +1,8 @@
 """A recipe for Bridge's MIMO loop: `recipe_of_bridge_mimo.py [SECTION.FIELD=VALUE ...]`.
 
-The language model has the first `tensor` x `replicas` ranks, and an encoder of patches has the
-others. With `resumes=False`, the function that builds the iterators takes no `train_state`.
+The language model has the first `tensor` x `replicas` ranks, or the last with `encoder_first=True`,
+and an encoder of patches has the others. With `resumes=False`, the function that builds the
+iterators takes no `train_state`.
 """
 
 import ast
@@ -84,13 +85,13 @@ def transformer(tensor):
     )
 
 
-def provider(tensor, replicas):
-    first = tensor * replicas
+def provider(tensor, replicas, encoder_first):
+    encoder_ranks = dist.get_world_size() - tensor * replicas
+    offsets = (encoder_ranks, 0) if encoder_first else (0, tensor * replicas)
+    layout = mimo.ModuleParallelismConfig
     layouts = {
-        "language": mimo.ModuleParallelismConfig(tensor, data_parallel_size=replicas),
-        "images": mimo.ModuleParallelismConfig(
-            data_parallel_size=dist.get_world_size() - first, rank_offset=first
-        ),
+        "language": layout(tensor, data_parallel_size=replicas, rank_offset=offsets[0]),
+        "images": layout(data_parallel_size=encoder_ranks, rank_offset=offsets[1]),
     }
     language = {
         "config": transformer(tensor),
@@ -107,11 +108,11 @@ def provider(tensor, replicas):
     )
 
 
-def main(tensor=1, replicas=1, resumes=True, **fields):
+def main(tensor=1, replicas=1, encoder_first=False, resumes=True, **fields):
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     dist.init_process_group("nccl")
     config = pretraining()
-    config.model = provider(tensor, replicas)
+    config.model = provider(tensor, replicas, encoder_first)
     config.dataset = Data(num_workers=0, persistent_workers=False)
     config.train.global_batch_size, config.train.micro_batch_size = 4, 2
     config.optimizer.bf16, config.ddp.overlap_param_gather = True, False

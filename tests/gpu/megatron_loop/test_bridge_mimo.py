@@ -72,10 +72,11 @@ def test_a_step_with_a_transient_nan_is_repeated(stock, tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_warm_spare_joins(stock, tmp_path):
-    given = "checkpoint.load=None"
+def test_with_the_encoder_first_it_has_warm_spares_and_a_validation_loss(stock, tmp_path):
+    given = "encoder_first=True"
     check_warm_spare_joined(job := run_mimo(tmp_path, given, **losing(2, replica=1)))
     check_same_bits(job, stock(given, ranks=2, **STOCK_MIMO))
+    assert [line["step"] for line in job.run.steps if line.get("valid_loss")] == [4]
 
 
 def dry_run(folder, given):
