@@ -1,7 +1,7 @@
 """The page of the failure policy, from the controller's table."""
 
 from docs.reference.text import blocks, table
-from everstep.elastic.controller.megatron.policy.history import FEW_STEPS
+from everstep.elastic.controller.megatron.policy.history import FEW_STEPS, MEMORY_STEPS
 from everstep.elastic.controller.megatron.policy.table import FRESH_LOOK, GROWTH, TABLE
 
 INTRODUCTION = f"""
@@ -23,7 +23,8 @@ are no errors of the job, so they never count as the same one.
 
 A job *keeps failing* if the same error comes twice in one step, or three times with at most
 {FEW_STEPS} steps in between, or if more than `health.max_fruitless_recoveries` recoveries in a row
-commit no step. The first row that applies decides:
+commit no step. For an exception that comes equally many steps after each start, as from the capture
+of a CUDA graph, up to {MEMORY_STEPS} steps may lie in between. The first row that applies decides:
 """
 REST = f"""
 Before the first ban or pause for a repeated error, the agents write the snapshot to `--save`, so a

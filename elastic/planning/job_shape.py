@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from typing import Any
+from typing import Any, Literal
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord
 from everstep.elastic.planning.megatron_model import MegatronModel
@@ -22,6 +22,10 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 from everstep.ntp.layout.ranges import Range
+
+CudaGraphs = Literal["transformer_engine", "local", "full_iteration", "full_size_only"]
+EAGER_RATIO = 1.1
+"""The assumed time of a microbatch without a job's CUDA graphs, relative to its time with them."""
 
 
 class SplitBatchBy(StrEnum):
@@ -173,6 +177,9 @@ class MegatronRules:
     """Whether each block of `neighbors` must even be on one host, because it uses CUDA IPC."""
     why_new_processes: str = "megatron.recovery is restart"
     """The reason why no rank keeps its process through a recovery, or "" if healthy ones may."""
+    cuda_graphs: CudaGraphs | None = None
+    """The graphs that replay the job's forward and backward passes, if any."""
+    eager_ratio: float = EAGER_RATIO
 
     @property
     def keeps_every_guest(self) -> bool:

@@ -69,6 +69,8 @@ class Attempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     only_saved: bool = False
     trained: int = -1
     """The last step that the plan is known to have finished between two snapshots."""
+    first_step: int | None = None
+    """The step with which the plan began."""
 
     @property
     def step(self) -> int:

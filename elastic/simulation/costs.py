@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from everstep.elastic.planning.job_shape import EAGER_RATIO
+
 HANGS = 0.1
 """The share of failures that only a timeout detects. ByteRobust reports 9.9 %."""
 LOW_OVERHEAD = 0.003
@@ -162,7 +164,7 @@ def costs_at(
         local_write=10.0,
         everstep_ratio=1.03,
         megatron_ratio=1.01,
-        eager_ratio=1.1,
+        eager_ratio=EAGER_RATIO,
         script_rerun=parts_scale * rerun,
         communicator=parts_scale * communicator,
         stuck_rank=30.0,

@@ -155,7 +155,6 @@ class MegatronLoop(Strategy):
         self.has_snapshots, self.interval = scenario.snapshots, scenario.megatron_interval
         self._pauses, self.rejoin = Pauses(scenario), costs.save + costs.restart
         self._recent = deque[float](maxlen=RECENT_PAUSES)
-        self._shrunken_ratio = costs.eager_ratio if scenario.cuda_graphs else 1.0
         every = scenario.snapshot_interval
         saved = scenario.snapshot_cost * (1 - 1 / every)
         if self.has_snapshots:
@@ -178,8 +177,7 @@ class MegatronLoop(Strategy):
 
     def adopt(self, layout: Layout) -> float:
         self._pauses.adopt(layout)
-        is_shrunken = layout.gpus < self._shape.workers
-        return layout.throughput / (self._shrunken_ratio if is_shrunken else 1.0)
+        return layout.throughput
 
     def layout(self, replicas: int) -> Layout:
         return self._layouts().final
@@ -217,7 +215,8 @@ class WholeReplicas(Strategy):
     """
 
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
-        self._shape, self._batch = scenario.shape_for(policy), scenario.batch
+        self._shape = scenario.shape_for(policy).with_megatron(eager_ratio=1.0)
+        self._batch = scenario.batch
         self._together = rules_of(self._shape).replicas_together
         self._layout, self._between_failures = cache(self._layout_with), scenario.between_failures
         self.block, self.note = scenario.node, self._note

@@ -82,7 +82,6 @@ class Scenario:
     planner: bool | None = None  # whether the real planner chooses the layouts; None: if it is fast
     snapshot_limit: Limit = "auto"  # megatron.max_snapshot_overhead
     warm_spares: bool = False  # whether idle GPUs start CUDA and compile: megatron.warm_up=script
-    cuda_graphs: bool = False  # whether the job has graphs, which it loses while it is shrunken
 
     def __post_init__(self) -> None:
         source, share = self.failures, self.single_gpu_share
@@ -216,7 +215,9 @@ class Scenario:
         """Return the job on Megatron's loop, with this policy's batch tolerance."""
         shape = self.on_megatron
         tolerances = {Policy.MEGATRON: shape.batch_tolerance, Policy.TOLERANT: TOLERANCE}
-        shape = shape.with_megatron(fabrics=self.fabrics(shape.workers))
+        shape = shape.with_megatron(
+            fabrics=self.fabrics(shape.workers), eager_ratio=self.all_costs.eager_ratio
+        )
         return replace(shape, batch_tolerance=tolerances.get(policy, 0.0))
 
     def fabrics(self, gpus: int) -> tuple[tuple[int, str], ...]:

@@ -11,6 +11,7 @@ from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
+from everstep.elastic.planning.job_shape import CudaGraphs
 
 LARGEST = 10**12
 
@@ -280,6 +281,9 @@ class MegatronConfig(Settings):
     why_no_recomputation: Text | None = None
     """Reason why everstep cannot add activation recomputation to fit a layout into memory, or null
     if it can."""
+    cuda_graphs: CudaGraphs | None = None
+    """Kind of the script's CUDA graphs, which decides whether a shrunken job keeps them, or null
+    if it has none. `everstep megatron` derives it from the script's flags."""
     why_no_skips: Text | None = None
     """Reason why the script cannot skip iterations, or null if it can."""
     skips_count_from: int = Field(default=1, ge=0, le=1)

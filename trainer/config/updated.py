@@ -37,6 +37,7 @@ BY_FLAGS: Final = (
     "megatron.why_not_in_place",
     "megatron.why_exact_batch",
     "megatron.why_no_recomputation",
+    "megatron.cuda_graphs",
     "megatron.why_no_skips",
     "megatron.skips_count_from",
     "megatron.guests",

@@ -44,6 +44,7 @@ from everstep.trainer.megatron_loop.adapter import (
     reading,
 )
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
     why_exact_batch,
     why_no_recomputation,
@@ -297,6 +298,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
         "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
         "why_no_recomputation": why_no_recomputation(args) or None,
+        "cuda_graphs": cuda_graphs.kind_of(args),
         "why_no_skips": skips.why_no_skips(args) or None,
         "skips_count_from": 0 if skips.counts_from() == 0 else None,
         "why_no_snapshots": why_no_snapshots(args) or unreadable or None,

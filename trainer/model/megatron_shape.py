@@ -65,6 +65,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             neighbors_share_host=share_host,
             why_exact_batch=megatron.why_exact_batch or "",
             why_no_recomputation=megatron.why_no_recomputation or "",
+            cuda_graphs=megatron.cuda_graphs,
             context=megatron.context,
             microbatch_group=megatron.microbatch_group,
             guests=None if why_no_guests else _guest_rules(config),

@@ -124,7 +124,6 @@ def scenario_of(
         "in_place": not (megatron and megatron.why_new_processes),
         "snapshot_limit": config.megatron.max_snapshot_overhead,
         "warm_spares": config.megatron.warm_up == "script",
-        "cuda_graphs": "CUDA graphs" in (config.megatron.why_not_in_place or ""),
     }
     scenario = Scenario(shape, other=other, **(own | fields))
     step = scenario.all_costs.step

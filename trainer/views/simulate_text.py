@@ -192,8 +192,8 @@ def _settings(scenario: Scenario) -> Iterator[str]:
         yield f"Spares start CUDA and compile {when} they join (megatron.warm_up)."
     else:
         yield "Every recovery needs new processes."
-    if scenario.cuda_graphs:
-        yield "While the job is shrunken, it runs without CUDA graphs (eager_ratio)."
+    if (rules := scenario.on_megatron.megatron) and rules.cuda_graphs:
+        yield "Some smaller layouts run without CUDA graphs (eager_ratio)."
 
 
 def verdict(checks: Sequence[Check]) -> Iterator[str]:

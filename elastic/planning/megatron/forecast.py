@@ -35,6 +35,8 @@ class Outcome:
     """A description of the steps' sizes, if these differ from the global batch."""
     tolerance_hint: str = ""
     """What a larger train.batch_tolerance would gain, if anything."""
+    why_eager: str = ""
+    """The reason why the job loses its CUDA graphs, which `throughput` counts, if it does."""
 
 
 def single_losses(shape: JobShape, devices: Sequence[DeviceId]) -> dict[str, DeviceId]:
@@ -73,4 +75,5 @@ def outcome_of_loss(
         modules=describe_modules(shape, after.placement.active),
         batch_sizes=batch_sizes(shape, step) if step and step.deferred else "",
         tolerance_hint=tolerance_hint(shape, whole, sizes) if step else "",
+        why_eager=step.why_eager if step else "",
     )

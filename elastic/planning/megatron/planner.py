@@ -418,6 +418,8 @@ def _batch(shape: JobShape, choice: MegatronChoice) -> str:
         larger = step.catch_up.whole
         text += f", or {larger.microbatches}{_schedule(larger)} to catch up"
         text += f", for {batch_sizes(shape, step)}"
+    if step.why_eager:
+        text += f"; CUDA graphs are off, because {step.why_eager}"
     hint = tolerance_hint(shape, choice.whole, choice.guest_sizes)
     return f"{text}; {hint}" if hint else text
 

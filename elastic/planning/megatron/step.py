@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.cuda_graphs import why_eager
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.guest_costs import (
     guest_size,
@@ -64,6 +65,8 @@ class Step:
     """The microbatches of the global batch that are left for later. Negative when catching up."""
     catch_up: Step | None = None
     """The larger step that runs whenever enough has been deferred."""
+    why_eager: str = ""
+    """The reason why the full replicas lose their CUDA graphs, if they do."""
 
     @property
     def time(self) -> float:
@@ -102,12 +105,13 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
         for size in set(guests)
     }
     runners = [by_size[size] for size in guests]
-    exact = _timed(shape, world, runners, _guest_counts(total, world, runners), 0)
+    split = _timed(shape, world, runners, _guest_counts(total, world, runners), 0)
+    exact = _with_lost_graphs(shape, whole, split)
     if not (tolerated := _tolerated(shape, whole)):
         return exact
     # The largest batch below it with which no full replica waits or runs a dummy microbatch.
     healthy = _healthy_time(shape)
-    time = world.run(world.most_before(exact.time * healthy)).time
+    time = world.run(world.most_before(split.time * healthy)).time
     deferred = total - sum(runner.streams * runner.most(time) for runner in (world, *runners))
     if time < healthy or not 0 < deferred <= tolerated:
         return exact
@@ -116,6 +120,7 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
     if not (caught_up := min(tolerated, with_deferred(0).dummies)):
         return exact
     tolerant = replace(with_deferred(deferred), catch_up=with_deferred(-caught_up))
+    tolerant = _with_lost_graphs(shape, whole, tolerant)
     return tolerant if tolerant.throughput > exact.throughput + ROUNDING else exact
 
 
@@ -156,7 +161,33 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
         return _timed(shape, world, runners, counts, deferred)
 
     catch_up = with_deferred(-snapshots.caught_up) if snapshots.caught_up else None
-    return replace(with_deferred(snapshots.deferred), catch_up=catch_up)
+    step = replace(with_deferred(snapshots.deferred), catch_up=catch_up)
+    return _with_lost_graphs(shape, whole, step)
+
+
+def _with_lost_graphs(shape: JobShape, whole: int, step: Step) -> Step:
+    """Slow down those parts of a shrunken job's step that run without its CUDA graphs."""
+    rules = rules_of(shape)
+    if rules.cuda_graphs is None or whole == shape.replicas:
+        return step
+
+    def eager(run: Run) -> Run:
+        return run._replace(time=run.time * rules.eager_ratio)
+
+    why = why_eager(
+        rules.cuda_graphs,
+        Fit(step.whole.recomputed, step.whole.group),
+        has_dummies=bool(step.dummies),
+        has_guests=any(step.microbatches),
+        batch_varies=bool(step.deferred),
+    )
+    return replace(
+        step,
+        whole=eager(step.whole) if why else step.whole,
+        guests=tuple(map(eager, step.guests)),
+        catch_up=step.catch_up and _with_lost_graphs(shape, whole, step.catch_up),
+        why_eager=why,
+    )
 
 
 def _timed(

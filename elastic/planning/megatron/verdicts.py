@@ -70,7 +70,7 @@ class Evidence(NamedTuple):
     result: StepResult
     precision: str
     why_other_masks: str = ""
-    """The reason why this layout draws other random numbers, which explains `OTHER_MASKS`."""
+    """The reason why the step draws other random numbers, which explains `OTHER_MASKS`."""
     why_other_data: str = ""
     """The reason why the step may have had another batch, which explains any difference."""
     defect: str = ""
@@ -84,6 +84,10 @@ class Evidence(NamedTuple):
     def agrees_with(self, other: StepResult) -> bool:
         """Return whether the result is within that tolerance of an `other` one."""
         return _distance(other, self.result, self.tolerance) <= 1
+
+    def repeats(self, other: StepResult) -> bool:
+        """Return whether the result is so close to an `other` one that it needs no excuse."""
+        return _distance(other, self.result, TOLERANCES["float32"]) <= 1
 
 
 class _Finding(NamedTuple):
@@ -274,7 +278,7 @@ def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Ver
     outcome, reason, _ = _finding(check, seen, {})
     if known is None or outcome is Outcome.POSTPONED:
         return Verdict(kind, outcome, reason, None, covered)
-    is_blurred = check.has_other_layout and (seen.why_other_masks or seen.why_other_data)
+    is_blurred = seen.why_other_masks or (check.has_other_layout and seen.why_other_data)
     tolerance = OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen)
     if _distance(known, seen.result, tolerance) > 1:
         outcome, reason = Outcome.RETRIED, _comparison(known, seen.result)

@@ -10,6 +10,7 @@ from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import padding as fewer_replicas_padding
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import world as fewer_replicas
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
 
 # A planted bug: the wrapper of this name lets padding count.
 if planted := os.environ.get("PADDING_COUNTS_IN"):
@@ -18,7 +19,7 @@ if planted := os.environ.get("PADDING_COUNTS_IN"):
 
 feature = import_module("everstep.trainer.megatron_loop.adapter.fewer_replicas.feature")
 hooks.install([feature.DUMMY_MICROBATCHES, feature.FEWER_REPLICAS])
-fewer_replicas.attach(int(sys.argv[1]))
+fewer_replicas.attach(int(sys.argv[1]), BatchPlan(keeps_graphs="KEEPS_GRAPHS" in os.environ))
 sys.argv = sys.argv[2:]
 sys.path.insert(0, str(Path(sys.argv[0]).parent))
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -39,7 +39,24 @@ def precision() -> str:
 
 
 def why_model_is_random(model: Sequence[nn.Module]) -> str:
-    """Return why another parallel layout gives a step other random numbers that matter, or "".
+    """Return why another parallel layout gives a step other random numbers that matter, or ""."""
+    setting = _random_setting(model)
+    return setting and f"the random numbers of {setting} depend on the layout"
+
+
+def why_start_is_random(model: Sequence[nn.Module]) -> str:
+    """Return why the first steps after a start have other random numbers that matter, or "".
+
+    A full-iteration graph draws an extra number in each replay, and Megatron's own layer graphs
+    draw some while they warm up. Only Transformer Engine puts the generators back.
+    """
+    kind = getattr(library.current().arguments(), "cuda_graph_impl", None)
+    setting = _random_setting(model) if kind in ("local", "full_iteration") else ""
+    return setting and f"the random numbers of {setting} depend on when CUDA graphs are captured"
+
+
+def _random_setting(model: Sequence[nn.Module]) -> str:
+    """Name a setting that makes the model's result random, or return "".
 
     The generators' states cannot tell, because fused attention advances them even without dropout.
     """
@@ -47,7 +64,7 @@ def why_model_is_random(model: Sequence[nn.Module]) -> str:
         config = getattr(module, "config", None)
         names = [name for name in RANDOM_SETTINGS if getattr(config, name, None)]
         if names or (isinstance(module, nn.Dropout) and module.p):
-            return f"the random numbers of {[*names, 'dropout'][0]} depend on the layout"
+            return [*names, "dropout"][0]
     return ""
 
 

@@ -130,6 +130,16 @@ class Communicator:
         if channel not in self.channels:
             self._meet(channel)
 
+    def launched(self) -> Tally:
+        """Return a copy of the tally that includes torch's count."""
+        total = Tally(self.rank, self.size, collectives=self._collectives)
+        total.add(self._tally)
+        return total
+
+    def count_replay(self, captured: Tally) -> None:
+        """Count the operations of a CUDA graph, which is about to run."""
+        self._tally.add(captured)
+
     def connect(self, group: Any, channels: set[Channel]) -> None:
         """Connect `channels` now. In a step, each pipeline stage would wait for the one before.
 

@@ -37,7 +37,7 @@ class Gate:
         self.is_closed, self._communicators = False, communicators
         self._inside: list[Communicator | None] = []
         """An entry for each launch that is under way, and for each open batch. None stands for a
-        group without a `Communicator`, or for the creation of a group."""
+        group without a `Communicator`, for the creation of a group, or for a CUDA graph."""
         self._batches, self._left = _OpenBatches(), threading.Condition()
         self._may_abort_launches = False
         self.has_open_group = False
@@ -83,6 +83,16 @@ class Gate:
         """Create a group, which may wait for other ranks like a launch, or raise Interrupted."""
         made: T = self.launch(None, _CREATE, lambda _: make())
         return made
+
+    def admits(self, count: Callable[[], None]) -> bool:
+        """Return whether the gate is open. If so, `count` has run as if it were a launch."""
+        self._inside.append(None)
+        try:
+            if is_open := not self.is_closed:
+                count()
+            return is_open
+        finally:
+            self._leave(None)
 
     def wait_for_launches(self, seconds: float) -> bool:
         """Return whether all launches end in time, and doubt the communicators of stuck ones."""

@@ -22,6 +22,7 @@ from everstep.trainer.megatron_loop.communicators import agreement, backends, c1
 from everstep.trainer.megatron_loop.communicators.communicator import Communicator, Key
 from everstep.trainer.megatron_loop.communicators.connections import Connections
 from everstep.trainer.megatron_loop.communicators.gate import Gate
+from everstep.trainer.megatron_loop.communicators.graphs import Graphs
 from everstep.trainer.megatron_loop.communicators.pool import Pool
 from everstep.trainer.megatron_loop.communicators.private_group import PrivateGroup
 
@@ -36,6 +37,7 @@ class Groups:
         self.communicators: dict[Any, Communicator] = {}
         self.gate, self.connections = Gate(self.communicators), Connections()
         self.launch = self.gate.launch
+        self.graphs = Graphs(self.gate, self.communicators)
         self.private: set[Communicator] = set()
         """Those of the communicators that serve a `PrivateGroup`, which are never kept."""
         self.why_cannot_stay, self.has_reached_steps = c10d.what_torch_lacks(), False

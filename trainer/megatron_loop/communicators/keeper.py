@@ -19,7 +19,7 @@ from everstep.elastic.protocol.messages import CommunicatorCounts, Quiesce
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.variables import FOREVER
-from everstep.trainer.megatron_loop.communicators import backends, c10d, status
+from everstep.trainer.megatron_loop.communicators import backends, c10d, graphs, status
 from everstep.trainer.megatron_loop.communicators.communicator import Key
 from everstep.trainer.megatron_loop.communicators.groups import Groups
 from everstep.trainer.megatron_loop.communicators.pool import Pool
@@ -43,6 +43,7 @@ def begin(
     _teardown = Teardown(assignment, _groups, _POOL, gpu, give_up)
     if not _groups.why_cannot_stay:
         c10d.intercept(_groups)
+        graphs.intercept(_groups.graphs)
 
 
 def private_group(name: str, store: dist.Store, rank: int, members: Sequence[Member]) -> Any:
@@ -96,5 +97,6 @@ def settle() -> None:
     if _teardown:
         _teardown.settle()
         c10d.intercept(None)
+        graphs.intercept(None)
         status.private_backends.clear()
         _groups = _teardown = None

@@ -9,7 +9,7 @@ can thus compare any number of members by addition.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Final
 
@@ -36,6 +36,25 @@ class Tally:
     """How much more this rank has sent than received in all-to-alls."""
     messages: Counter[tuple[int, int]] = field(default_factory=Counter)
     """For each source and destination, the bytes in the upper bits and the number in the lower."""
+    collectives: int = 0
+    """Those that torch's count lacks, because CUDA graphs have replayed them."""
+
+    def add(self, other: Tally) -> None:
+        """Count the launches of an `other` tally too."""
+        self.collectives += other.collectives
+        self.common_bytes += other.common_bytes
+        self.surplus_bytes += other.surplus_bytes
+        self.messages.update(other.messages)
+
+    def since(self, earlier: Tally) -> Tally:
+        """Return the launches that an `earlier` copy of this tally lacks."""
+        return replace(
+            self,
+            collectives=self.collectives - earlier.collectives,
+            common_bytes=self.common_bytes - earlier.common_bytes,
+            surplus_bytes=self.surplus_bytes - earlier.surplus_bytes,
+            messages=self.messages - earlier.messages,
+        )
 
     def add_message(self, source: int, destination: int, size: int) -> None:
         """Count a send or a receive of `size` bytes."""
@@ -43,7 +62,8 @@ class Tally:
             self.messages[source, destination] += (size << 64) + 1
 
     def share(self, collectives: int) -> int:
-        """Return this member's share, given the number of collectives that it has launched."""
+        """Return this member's share, given the number of collectives that torch has counted."""
+        collectives += self.collectives
         # Each member's second term cancels the first term of the next one.
         common, following = (collectives, self.common_bytes), (self.rank + 1) % self.size
         share = digest(self.rank, common) - digest(following, common) + self.surplus_bytes

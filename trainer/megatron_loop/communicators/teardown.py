@@ -16,7 +16,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import wait
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NoReturn
 
@@ -49,6 +49,7 @@ MOST_MEMBERS: Final = 512
 
 OUT_OF_STEP: Final = "the members of some communicators had stopped at different operations"
 STUCK_CONNECTING: Final = "it was connecting to another rank, which cannot be aborted"
+IN_CAPTURE: Final = "it was capturing a CUDA graph"
 OPEN_GROUP: Final = "torch cannot use NCCL again after a failed message or all-to-all"
 
 
@@ -122,6 +123,7 @@ class Teardown:
         if not self._groups.gate.is_closed:
             self._groups.gate.is_closed = True
             self._start(self._end_launches)
+            self._start(self._end_graphs)
             self._start(self._abort_all_unless_drained)
 
     def _end_launches(self) -> None:
@@ -137,6 +139,18 @@ class Teardown:
         wait([idle])
         if not gate.wait_for_launches(CONNECT_SECONDS):
             self._give_up(STUCK_CONNECTING)
+
+    def _end_graphs(self) -> None:
+        """Aborts wait for this, and hold locks of torch that the training thread may need."""
+        self._groups.gate.wait_until_unused(None)
+        graphs = self._groups.graphs
+        if graphs.is_capturing:
+            self._give_up(IN_CAPTURE)
+        # `_drain` reports a ruined context.
+        with suppress(RuntimeError):
+            if graphs.exist:
+                torch.cuda.set_device(self._gpu())
+                graphs.destroy()
 
     def _disconnect(self) -> None:
         """End the waits in gloo and in stores, also for connections that the rank opens later."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from fractions import Fraction
 
+from everstep.elastic.planning.megatron.cuda_graphs import why_eager
 from everstep.elastic.planning.megatron.memory import Fit
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.interleaving import Interleaving
@@ -66,7 +68,7 @@ def batch_plan(assignment: Assignment) -> BatchPlan:
         catch_up_fit = Fit(planned.catch_up_recomputed, planned.catch_up_group)
     batch = train.global_batch_size // train.micro_batch_size
     shares = tuple((len(it.replicas) // config.megatron.context, it.microbatches) for it in guests)
-    return BatchPlan(
+    plan = BatchPlan(
         guests=Guests(shares, batch - planned.deferred, guests.index(own) if own else None),
         fit=fit,
         catch_up_fit=catch_up_fit,
@@ -76,4 +78,21 @@ def batch_plan(assignment: Assignment) -> BatchPlan:
         micro_batch_size=train.micro_batch_size,
         steps=train.steps,
         last_sample=samples_before(train, train.steps),
+    )
+    return replace(plan, keeps_graphs=not own and _keeps_graphs(assignment, plan))
+
+
+def _keeps_graphs(assignment: Assignment, plan: BatchPlan) -> bool:
+    megatron, stages = assignment.config.megatron, assignment.config.parallel.pipeline
+    if megatron.cuda_graphs is None:
+        return False
+    real = len(plan.guests.microbatch_range(plan.largest_batch))
+    each, rest = divmod(real, len(assignment.plan.full_tp_replicas) // megatron.context)
+    padded = Interleaving(stages, megatron.microbatch_group, plan.fit.group).padded(max(1, each))
+    return not why_eager(
+        megatron.cuda_graphs,
+        plan.fit,
+        has_dummies=bool(rest) or padded > each,
+        has_guests=bool(plan.guests.shares),
+        batch_varies=not plan.deferral.is_exact,
     )

@@ -20,7 +20,6 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import replace
 from functools import cache, partial
 from multiprocessing.connection import Connection
 from typing import TYPE_CHECKING, Final, NoReturn, TypeGuard
@@ -75,8 +74,7 @@ class Rank:
         self._error: BaseException | None = None
         """What ended the script. Its frames hold tensors that other streams may still use."""
         self._is_listening = False
-        self._visible_index: int | None = None
-        """The index by which CUDA knows the GPU, once the hooks are installed."""
+        self._has_hooks = False
 
     def set_variables(self, assignment: Assignment) -> bool:
         """Set torchrun's variables, or report that the ranks cannot meet and return False."""
@@ -312,7 +310,7 @@ class Rank:
             when_imported(loop, join)
         with preloading.checking_imports(preloaded, _start_again):
             _run_script(order)
-        if self._visible_index is None:
+        if not self._has_hooks:
             raise RuntimeError(f"The script ended without importing {loop}.")
 
     def _install(self, order: Assignment | WarmUp) -> None:
@@ -324,15 +322,13 @@ class Rank:
 
         if self._watch is None:
             with self._first_setup():
-                is_first = self._visible_index is None
-                index = _local_rank() if self._visible_index is None else self._visible_index
                 if isinstance(order, Assignment):
-                    self._watch = Watch(replace(self._gpu, index=index), order, self._link)
-                if is_first:
+                    self._watch = Watch(self._gpu, order, self._link, _own_gpu)
+                if not self._has_hooks:
                     megatron = order.config.megatron
                     install_hooks(is_bridge=megatron.bridge, is_mimo=bool(megatron.modules))
                     self._listen()
-                self._visible_index = index
+                self._has_hooks = True
         elif isinstance(order, Assignment):
             self._watch.follow(self._gpu, order)
         hooks.attach(Exits(partial(self._look_for_handler, order), self._set_after_training))
@@ -357,7 +353,7 @@ class Rank:
 
         A warm spare sets up between two runs, and the other ranks would wait for the comparison.
         """
-        return self._runs.lasting() if self._visible_index is None else nullcontext()
+        return nullcontext() if self._has_hooks else self._runs.lasting()
 
     def _listen(self) -> None:
         """Start to read the agent's messages, which have waited in the socket until now."""

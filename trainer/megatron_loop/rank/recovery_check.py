@@ -136,6 +136,9 @@ class RecoveryCheck:
         if check.has_other_layout:
             why = repeatability.why_model_is_random(state.model)
             seen = seen._replace(why_other_masks=self._any_reason("other masks", why))
+        elif check.known is not None and not seen.repeats(check.known):
+            why = repeatability.why_start_is_random(state.model)
+            seen = seen._replace(why_other_masks=self._any_reason("other masks", why))
         differs = check.known is not None and not seen.agrees_with(check.known)
         why = self._data.why_random() if differs else ""
         return seen._replace(why_other_data=self._any_reason("other data", why))

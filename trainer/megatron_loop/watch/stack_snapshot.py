@@ -75,7 +75,7 @@ class Locator:
     Only the heartbeat thread takes stack snapshots.
     """
 
-    def __init__(self, gpu: int, heartbeat_seconds: float) -> None:
+    def __init__(self, gpu: Callable[[], int], heartbeat_seconds: float) -> None:
         self._heartbeat_seconds = heartbeat_seconds
         self.stream: torch.cuda.Stream | None = None
         """The stream on which the rank computes. The training thread sets it."""
@@ -87,7 +87,7 @@ class Locator:
         self._frames: list[str] = []
         self._begun: dict[str, int] = {}
         self._host_work = HostWork()
-        self._thread = ThreadPoolExecutor(1, "gpu-idle", torch.cuda.set_device, (gpu,))
+        self._thread = ThreadPoolExecutor(1, "gpu-idle", lambda: torch.cuda.set_device(gpu()))
         self._drained: Future[None] | None = None
         self._asking, self._is_capturing = threading.Lock(), False
         around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)

@@ -135,14 +135,19 @@ class RankLog(ActivityLog):
 
 
 class Watch:
-    """A process's heartbeats, injected faults and profiles. Creating it starts the heartbeats."""
+    """A process's heartbeats, injected faults and profiles. Creating it starts the heartbeats.
 
-    def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
-        self._link, self._gpu, spec = link, gpu.index, assignment.spec
+    `index` returns CUDA's number for the GPU, which changes if the script hides the other GPUs.
+    """
+
+    def __init__(
+        self, gpu: Gpu, assignment: Assignment, link: AgentLink, index: Callable[[], int]
+    ) -> None:
+        self._link, self._index, spec = link, index, assignment.spec
         self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._log = RankLog(assignment, self._patience, self._timeout)
-        self._locator = Locator(gpu.index, spec.health.heartbeat_seconds)
+        self._locator = Locator(index, spec.health.heartbeat_seconds)
         self._fault_points: FaultPoints | None = None
         self.follow(gpu, assignment)
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds
@@ -159,6 +164,7 @@ class Watch:
         os.environ.update(ENVIRONMENT)
         self.interruption = Interruption()
         self.is_after_training = False
+        self._stand_in: Callable[[], None] | None = None
         self._assignment, self._log.identity = assignment, identity_of(assignment)
         self._faults.follow(gpu, assignment)
         self._waits = Waits(self._log.read, self._step_returned)
@@ -201,7 +207,7 @@ class Watch:
                 work = partial(self._faults.slowed, self.step, work)
             return self._own_time.timed(work, amount)
 
-        time_attention(chunks, timed)
+        self._stand_in = time_attention(chunks, timed)
 
     def profile(self, step: int) -> None:
         """Start or stop a requested profile, before any kernel of `step` is launched."""
@@ -271,6 +277,8 @@ class Watch:
         Call that function in a background thread. It returns the seconds that this GPU took for an
         operation that is the same in every replica, or 0 if nothing was timed.
         """
+        if self._stand_in:
+            self._stand_in()
         return self._own_time.step_ends()
 
     def _step_returned(self) -> None:
@@ -337,8 +345,9 @@ class Watch:
         awaits_step = self._activity is Activity.AWAITING_STEP
         has_lasted = not awaits_step and time.monotonic() - self._log.waits_since > least / 2
         # Until the script uses its GPU, asking for a stream might create the CUDA context.
-        if has_lasted and self._locator.stream is None and torch.distributed.is_initialized():
-            self._locator.stream = torch.cuda.default_stream(self._gpu)
+        uses_gpu = torch.distributed.is_initialized() and torch.cuda.is_initialized()
+        if has_lasted and self._locator.stream is None and uses_gpu:
+            self._locator.stream = torch.cuda.default_stream(self._index())
         found = self._locator.stack_snapshot(
             self._log.identity,
             self.step,

@@ -81,12 +81,18 @@ class History:
             return []
         is_of_layout = latest.error.kind is ErrorKind.MEMORY and latest.missing_gpus
         steps = MEMORY_STEPS if is_of_layout else FEW_STEPS
+        since_start = _steps_since_start(latest)
         found, identity = [latest], self._identity(latest)
         for attempt in reversed(self.attempts[:-1]):
             if attempt.step > found[-1].step + steps:
                 # The job got much further in between, and then went back to a checkpoint.
                 break
-            if abs(attempt.step - found[-1].step) <= steps and self._identity(attempt) == identity:
+            # Some work follows each start by the same number of steps, as a graph's capture does.
+            follows_start = since_start is not None and since_start == _steps_since_start(attempt)
+            is_near = abs(attempt.step - found[-1].step) <= (
+                MEMORY_STEPS if follows_start else steps
+            )
+            if is_near and self._identity(attempt) == identity:
                 found.append(attempt)
         return found[::-1]
 
@@ -200,3 +206,10 @@ class History:
         if error.kind is ErrorKind.EXCEPTION:
             return f"the script failed {times} times in {steps}: {text}"
         return f"{times} attempts to get past {steps} failed with the same error: {text}"
+
+
+def _steps_since_start(attempt: Attempt) -> int | None:
+    """Return how many steps a plan had run when its script raised, or None if it did not."""
+    if attempt.error.kind is not ErrorKind.EXCEPTION or attempt.first_step is None:
+        return None
+    return attempt.step - attempt.first_step

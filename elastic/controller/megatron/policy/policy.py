@@ -208,6 +208,7 @@ class FailurePolicy:
             tried_size=is_new_size and not job.has_trained,
             only_saved=plan.snapshots.saves_first,
             trained=job.commits.trained,
+            first_step=plan.resume_step,
         )
 
     def _circumstances(self, now: float) -> Circumstances:

@@ -124,7 +124,8 @@ def test_rarer_snapshots_slow_steps_less_but_a_failure_repeats_more(limit, every
 
 @pytest.mark.parametrize(("spares", "speed"), [(8, 1), (0, 16 / 17 / 1.25)])
 def test_job_lacks_its_cuda_graphs_only_while_it_is_shrunken(spares, speed):
-    seconds = pauses(NODE_OUT, costs=FREE | {"eager_ratio": 1.25}, spares=spares, cuda_graphs=True)
+    other = JOB.on_megatron.with_megatron(cuda_graphs="local")
+    seconds = pauses(NODE_OUT, costs=FREE | {"eager_ratio": 1.25}, spares=spares, other=other)
     assert seconds["degraded"] == pytest.approx(5000 * (1 - speed))
 
 

@@ -2,7 +2,6 @@
 
 import json
 import re
-from argparse import Namespace
 from pathlib import Path
 
 import pytest
@@ -15,11 +14,9 @@ from everstep.elastic.simulation.scenario import Scenario
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
-from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 
 EXAMPLE = Path(DEMO).with_name("llama-3.1-70b.yaml")
 QUICK = "--seeds", "3", "--up-to", "0", "--estimate"
-GRAPHS = why_not_in_place(Namespace(cuda_graph_impl="local"))
 TP8 = "--set=parallel.tensor=8", "--set=parallel.pipeline=4", "--set=parallel.virtual_pipeline=1"
 
 
@@ -161,7 +158,7 @@ def test_script_saves_at_its_own_interval_under_everstep_and_torchrun(job, steps
         ("--set=megatron.max_snapshot_overhead=null", "settings", "1 step apart"),
         ("--set=megatron.warm_up=script", "settings", "compile before they join"),
         ("--set=megatron.recovery=restart", "settings", "needs new processes"),
-        (f"--set=megatron.why_not_in_place={GRAPHS}", "settings", "without CUDA graphs"),
+        ("--set=megatron.cuda_graphs=local", "settings", "without CUDA graphs"),
         ("--set=health.progress_floor_seconds=200", "hang", "203 s"),
         ("--cost=step=320", "hang", "103 s"),
     ],

@@ -16,7 +16,7 @@ def locator(monkeypatch):
     monkeypatch.setattr(stack_snapshot, "around", lambda *_: None)
     monkeypatch.setattr(stack_snapshot.status, "collectives_begun", dict)
     monkeypatch.setattr(stack_snapshot.status, "first_unfinished", dict)
-    return stack_snapshot.Locator(gpu=0, heartbeat_seconds=1.0)
+    return stack_snapshot.Locator(gpu=lambda: 0, heartbeat_seconds=1.0)
 
 
 @pytest.fixture

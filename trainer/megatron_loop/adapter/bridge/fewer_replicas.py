@@ -32,29 +32,31 @@ def attach(full_world_size: int, plan: BatchPlan) -> Callable[[], Replicas]:
     """
     replicas = partial(_replicas, plan)
     padding = Padding(replicas)
-    hooks.attach(FullJob(full_world_size, replicas, padding), padding)
+    hooks.attach(FullJob(full_world_size, plan, padding), padding)
     return replicas
 
 
 class FullJob:
     """The hooks with which Bridge counts and reads samples as it would on `world_size` ranks."""
 
-    def __init__(self, world_size: int, replicas: Callable[[], Replicas], padding: Padding) -> None:
-        self._world_size, self._replicas, self._padding = world_size, replicas, padding
+    def __init__(self, world_size: int, plan: BatchPlan, padding: Padding) -> None:
+        self._world_size, self._plan, self._padding = world_size, plan, padding
+        self._replicas = partial(_replicas, plan)
 
     def data_parallel_size(self, call: Call) -> Any:
         call.arguments["world_size"] = self._world_size
         return call()
 
     def validate(self, call: Call) -> None:
-        """Switch CUDA graphs off, and fix the gradient bucket size at the full job's default.
+        """Switch unfit CUDA graphs off, and fix the gradient bucket size at the full job's default.
 
         Megatron's default grows with the number of replicas, and the distributed optimizer can only
         load a checkpoint that has the same buckets.
         """
         call()
         config = call.arguments["cfg"]
-        cuda_graphs.switch_off(config.model)
+        if not self._plan.keeps_graphs:
+            cuda_graphs.switch_off(config.model)
         rank_capacity.switch_off(config.model)
         ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
         if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):

@@ -64,6 +64,8 @@ class BatchPlan:
     steps: int = 0
     last_sample: int = 0
     """The samples that the run has consumed after its `steps` if it defers none."""
+    keeps_graphs: bool = False
+    """Whether the script's CUDA graphs can run these steps."""
 
     def microbatches(self, nominal: int, step: int, consumed: int) -> int:
         """Return the size of a `step` that has `nominal` microbatches by the script's flags."""

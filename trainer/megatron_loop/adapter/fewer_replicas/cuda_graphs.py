@@ -1,14 +1,30 @@
-"""Switches CUDA graphs off while a job runs on another number of replicas than it started with.
+"""Reads which CUDA graphs a script asks for, and switches them off.
 
-A replayed graph runs no Python, so the hooks in padding.py could not keep a dummy microbatch out
-of its auxiliary losses. Megatron also captures graphs for the full job's order of microbatches.
+`elastic.planning.megatron.cuda_graphs` says when a job on another number of replicas keeps them.
 """
 
 from __future__ import annotations
 
 import os
-from typing import Any, Final
+from typing import Any, Final, get_args
 
+from everstep.elastic.planning.job_shape import CudaGraphs
+
+_SWITCHES: Final = (
+    "cuda_graph_impl",
+    "vision_cuda_graph_impl",
+    "enable_cuda_graph",
+    "external_cuda_graph",
+)
+_NEED_FULL_SIZE: Final = (
+    # A shrunken job clears this, and the shapes of its experts' inputs then vary.
+    "moe_expert_rank_capacity_factor",
+    # These graphs are captured for the full job's microbatches.
+    "vision_cuda_graph_impl",
+    # Some of the batch sizes would need dummy microbatches.
+    "rampup_batch_size",
+    "step_batch_size_schedule",
+)
 _OFF: Final[dict[str, Any]] = {
     "cuda_graph_impl": "none",
     "enable_cuda_graph": False,
@@ -23,8 +39,17 @@ _OFF: Final[dict[str, Any]] = {
 
 def are_used(settings: Any) -> bool:
     """Return whether Megatron's validated arguments, or a model's config, ask for CUDA graphs."""
-    names = "cuda_graph_impl", "vision_cuda_graph_impl"
-    return any(getattr(settings, name, None) not in (None, "none") for name in names)
+    return _has_any(settings, _SWITCHES)
+
+
+def kind_of(settings: Any) -> CudaGraphs | None:
+    """Return what the planner must know about these graphs, or None if there are none."""
+    if not are_used(settings):
+        return None
+    if _has_any(settings, _NEED_FULL_SIZE) or not _has_any(settings, ("cuda_graph_impl",)):
+        return "full_size_only"
+    kind: CudaGraphs = settings.cuda_graph_impl
+    return kind if kind in get_args(CudaGraphs) else "full_size_only"
 
 
 def switch_off(settings: Any) -> None:
@@ -39,4 +64,8 @@ def switch_off(settings: Any) -> None:
         if getattr(settings, name, None):
             setattr(settings, name, value)
     if os.environ.get("RANK") == "0":
-        print("everstep: CUDA graphs are off until the job is back at its original size.")
+        print("everstep: CUDA graphs are off in this layout.")
+
+
+def _has_any(settings: Any, names: tuple[str, ...]) -> bool:
+    return any((getattr(settings, name, None) or "none") != "none" for name in names)

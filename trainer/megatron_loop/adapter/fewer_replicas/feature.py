@@ -13,6 +13,8 @@ from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.steps.feature import VALIDATE
 
+_GRAPHS = "megatron.core.transformer.cuda_graphs"
+_FULL_GRAPH = "megatron.core.full_cuda_graph:FullCudaGraphWrapper"
 _MOE = "megatron.core.transformer.moe"
 _MTP = "megatron.core.transformer.multi_token_prediction"
 _SCHEDULES = "megatron.core.pipeline_parallel.schedules"
@@ -54,6 +56,8 @@ DUMMY_MICROBATCHES: Final = Feature(
     hooks={
         Padding: {
             "get_forward_backward_func": Padding.schedule,
+            f"{_FULL_GRAPH}.data_read(training, num_microbatches)?": Padding.read_for_graph,
+            f"{_GRAPHS}:TECudaGraphHelper.create_cudagraphs?": Padding.capture_layers,
             **{
                 f"{_SCHEDULES}:forward_backward_{kind}(num_microbatches)?": Padding.run_directly
                 for kind in _KINDS
@@ -61,7 +65,11 @@ DUMMY_MICROBATCHES: Final = Feature(
             **{name: Padding.in_steps(hook) for name, hook in _IN_STEPS.items()},
         }
     },
-    uses=("megatron.core.utils:get_model_config", "megatron.training.global_vars:_GLOBAL_ARGS"),
+    uses=(
+        f"{_GRAPHS}:get_num_microbatches?",
+        "megatron.core.utils:get_model_config",
+        "megatron.training.global_vars:_GLOBAL_ARGS",
+    ),
 )
 
 FEWER_REPLICAS: Final = Feature(

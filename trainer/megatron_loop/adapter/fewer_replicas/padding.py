@@ -109,6 +109,28 @@ class Padding:
             return call()
         return self._run_step(schedule, **given)
 
+    def read_for_graph(self, call: Call) -> Any:
+        """Let a full-iteration graph, which reads before the schedule, get this replica's share."""
+        trains, full_count = call.arguments["training"], call.arguments["num_microbatches"]
+        replicas = self._replicas() if trains else self._replicas().evaluating
+        call.arguments["num_microbatches"] = replicas.padded_count(full_count)
+        is_first = trains and not self._audit.has_begun
+        step = _Step(replicas, full_count, [], self._audit if is_first else None)
+        with patch.object(self, "_step", step):
+            return call()
+
+    def capture_layers(self, call: Call) -> Any:
+        """Let Transformer Engine, which captures between steps, see a step's order and weights."""
+        from megatron.core.transformer import cuda_graphs
+
+        step = _Step(self._replicas(), cuda_graphs.get_num_microbatches(), [], None)
+        count = step.replicas.padded_count(step.full_count)
+        with (
+            patch.object(self, "_step", step),
+            patch.object(cuda_graphs, "get_num_microbatches", lambda: count),
+        ):
+            return call()
+
     def _run_step(self, schedule: Callable[..., list[Any]], **named: Any) -> list[Any]:
         if self._step:  # One schedule may call another.
             return schedule(**named)

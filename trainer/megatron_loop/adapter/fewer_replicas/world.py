@@ -85,7 +85,8 @@ class World:
                 "Give it spare GPUs, or change that flag."
             )
         pin_bucket_size(args)
-        cuda_graphs.switch_off(args)
+        if not self.plan.keeps_graphs:
+            cuda_graphs.switch_off(args)
         rank_capacity.switch_off(args)
         return validated
 

@@ -7,13 +7,8 @@ from typing import Final
 
 DEEPEP_PEERS: Final = 8
 """DeepEP's NUM_MAX_NVL_PEERS. So many ranks open each other's buffers through CUDA IPC."""
-_GRAPHS: Final = "captures CUDA graphs, whose collectives cannot be aborted"
 _REGISTERS: Final = "registers GPU memory with its communicators"
 _FLAGS: Final = {
-    **dict.fromkeys(
-        ("enable_cuda_graph", "external_cuda_graph", "cuda_graph_impl", "optimizer_cuda_graph"),
-        _GRAPHS,
-    ),
     **dict.fromkeys(
         ("nccl_ub", "gtp_remat_nccl_ub", "gtp_expert_remat_nccl_ub", "symmetric_ar_type"),
         _REGISTERS,

@@ -22,11 +22,9 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.state.traces import Pass, PassId, Summer
 
 _RERUN: Final = "VALIDATE_RESULTS", "RERUNNING_IN_PLACE"
-_UNSEEN: Final = (
-    *("tp_comm_overlap", "symmetric_ar_type"),
-    *("cuda_graph_impl", "enable_cuda_graph", "external_cuda_graph"),
-)
+_UNSEEN: Final = "tp_comm_overlap", "symmetric_ar_type"
 """The settings with which tensors reach other GPUs without a call of torch.distributed."""
+_IN_GRAPH: Final = "a CUDA graph hides what the ranks send"
 
 
 @dataclass
@@ -63,6 +61,7 @@ class Recorder:
         self._summer: Summer | None = None
         self._passes: list[_Recording] = []
         self._running: _Recording | None = None
+        self._has_replayed = False
         self._started = Counter[Any]()
         """The number of forward passes of each model chunk."""
         self._by_output: dict[int, PassId] = {}
@@ -74,7 +73,7 @@ class Recorder:
 
     def start(self) -> None:
         """Begin to record a run of a step."""
-        self._summer = Summer("cuda")
+        self._summer, self._has_replayed = Summer("cuda"), False
         hooks.attach(self)
 
     def stop(self) -> None:
@@ -82,12 +81,19 @@ class Recorder:
         if self._summer is None:
             return
         torch.cuda.synchronize()
+        if self._has_replayed:
+            self.why_incomplete, self._passes = _IN_GRAPH, []
         self.trace = [each.on_host() for each in self._passes]
         self.is_random = bool(repeatability.why_model_is_random([*self._started]))
         self._summer, self._passes, self._started, self._by_output = None, [], Counter(), {}
 
+    def replay(self, call: Call) -> None:
+        """Give up the trace. The first step after a recovery usually precedes the capture."""
+        self._has_replayed = True
+        call()
+
     def forward(self, call: Call) -> Any:
-        if self._summer is None:
+        if self._summer is None or torch.cuda.is_current_stream_capturing():
             return call()
         self.why_incomplete, chunk = _why_unseen(call.arguments["config"]), call.arguments["model"]
         if self.why_incomplete:
@@ -168,6 +174,7 @@ CHECKSUMS: Final = Feature(
             f"{_SCHEDULES}:forward_step(model, input_tensor, config)": Recorder.forward,
             f"{_SCHEDULES}:backward_step(output_tensor, output_tensor_grad)": Recorder.backward,
             f"{_MACHINE}:RerunDataIterator.__next__": Recorder.read_batch,
+            "torch.cuda:CUDAGraph.replay": Recorder.replay,
         },
         RepeatedRuns: {
             f"{_MACHINE}:RerunStateMachine.should_run_forward_backward": RepeatedRuns.between_runs

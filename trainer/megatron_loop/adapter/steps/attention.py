@@ -3,6 +3,7 @@
 That is usually core attention, which has no collective under tensor or expert parallelism. With
 context parallelism it communicates, and with packed sequences its work depends on the documents.
 Both need Transformer Engine, whose matmul in the output projection is then timed for each token.
+Attention in a CUDA graph cannot be timed without changing the graph, so a matmul stands in for it.
 """
 
 from __future__ import annotations
@@ -13,19 +14,26 @@ from collections.abc import Callable, Iterable
 from functools import partial, update_wrapper
 from typing import Any
 
+import torch
 from torch import nn
 
 _CLASSES = ("DotProductAttention", "TEDotProductAttention")
 """The attention classes that are timed. Other kinds of attention may communicate."""
 _SHARING = ("hybrid_context_parallel", "dynamic_context_parallel")
+_GRAPHS = ("cuda_graph_impl", "enable_cuda_graph", "external_cuda_graph")
 _LINEAR = "transformer_engine.pytorch.module.linear"
+_WIDEST_STAND_IN = 4096
+"""Such a matmul takes about 0.2 ms on an H100, and 64 MiB."""
 
 Timer = Callable[[Callable[[], Any], int], Any]
 """A function that runs some work, and divides its duration by the given amount."""
 
 
-def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> None:
-    """Pass work of the middle and the last layer to `timer`. All layers would cost too much."""
+def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> Callable[[], None] | None:
+    """Pass work of the middle and the last layer to `timer`. All layers would cost too much.
+
+    If graphs will capture that work, this instead returns a function to call in each step.
+    """
     layers = [
         (core, getattr(module, "linear_proj", None))
         for chunk in chunks
@@ -33,8 +41,25 @@ def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> None:
         for core in module.children()
         if type(core).__name__ in _CLASSES
     ]
+    if layers and _is_captured(config := layers[0][0].config):
+        return partial(_time_stand_in, timer, min(4 * config.hidden_size, _WIDEST_STAND_IN))
     for core, projection in {layers[(len(layers) - 1) // 2], layers[-1]} if layers else ():
         _wrap_forward(core, _Layer(core, projection, timer).attend)
+    return None
+
+
+def _is_captured(config: Any) -> bool:
+    settings = vars(config)
+    has_graphs = any((settings.get(name) or "none") != "none" for name in _GRAPHS)
+    scope = str(settings.get("cuda_graph_modules") or settings.get("cuda_graph_scope") or "full")
+    return has_graphs and ("attn" in scope or "full" in scope)
+
+
+def _time_stand_in(timer: Timer, width: int) -> None:
+    matrix = torch.ones(width, width, dtype=torch.bfloat16, device="cuda")
+    # The first keeps the GPU busy, so that the time of the second lacks the host's launch.
+    for _ in range(2):
+        timer(partial(torch.mm, matrix, matrix.T), 1)
 
 
 def _wrap_forward(module: nn.Module, wrapper: Callable[..., Any]) -> None:

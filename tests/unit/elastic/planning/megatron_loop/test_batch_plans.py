@@ -82,6 +82,25 @@ def test_the_tolerance_that_a_plan_suggests_gives_the_promised_throughput():
     )
 
 
+@pytest.mark.parametrize(
+    ("graphs", "batch", "tolerance", "throughput", "why"),
+    [
+        ("full_iteration", 240, 0, 15 / 16, ""),
+        ("full_size_only", 240, 0, 15 / 16 / 1.1, "the script's flags"),
+        ("local", 64, 0, 4 / 5 / 1.1, "a graph cannot tell a dummy"),
+        ("local", 64, 0.18, 15 / 16 / 1.1, "the steps differ in size"),
+    ],
+)
+def test_forecast_counts_the_loss_of_cuda_graphs(graphs, batch, tolerance, throughput, why):
+    shape = replace(
+        shape_of(replicas=16, batch=batch, cuda_graphs=graphs), batch_tolerance=tolerance
+    )
+    plan = Cluster(shape, 2).plan(0)
+    assert plan.throughput == running_step(shape, plan).throughput == pytest.approx(throughput)
+    assert (f"CUDA graphs are off, because {why}" in plan.reason) == bool(why)
+    assert plan_step(shape, 16).throughput == 1
+
+
 def test_a_step_that_catches_up_stays_within_the_tolerance_too():
     step = plan_step(replace(shape_of(replicas=16, batch=64), batch_tolerance=0.07), 15)
     assert (step.deferred, step.caught_up, step.catch_up.dummies) == (4, 4, 7)
