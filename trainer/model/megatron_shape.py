@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import fields, replace
-from math import gcd
+from math import gcd, lcm
 
 from everstep.elastic.planning.job_shape import (
     GuestRules,
@@ -100,7 +100,8 @@ def obstacles_of(config: RunConfig) -> Obstacles:
     why_not_fewer = megatron.why_not_fewer or ""
     if not why_not_fewer and rules.fewest_replicas >= config.parallel.replicas:
         why = rules.why_not_fewer or "the job has a single replica"
-        why_not_fewer = f"{why}; run more data-parallel replicas"
+        spares = _spares_for_a_gpu(config, rules)
+        why_not_fewer = f"{why}, so a lost GPU needs {spares}; run more data-parallel replicas"
     why_no_guests, tensor = rules.why_no_guests, config.parallel.tensor
     # Expert-parallel replicas can also continue without one of them, at the same TP degree.
     shares_experts = megatron.replicas_together > megatron.context
@@ -111,6 +112,16 @@ def obstacles_of(config: RunConfig) -> Obstacles:
             "there is no lower TP degree than 1; use tensor parallelism, if the model needs it"
         )
     return Obstacles("", megatron.without_snapshots, why_not_fewer, why_no_guests)
+
+
+def _spares_for_a_gpu(config: RunConfig, rules: MegatronRules) -> str:
+    tensor = 1 if config.cluster.tensor_across_nodes else config.parallel.tensor
+    # These ranks can only move together.
+    ranks = lcm(tensor, rules.neighbors or 1)
+    if ranks == 1:
+        return "1 spare GPU (cluster.spare_devices)"
+    near = "on its own node" if rules.neighbors_share_host else "in its own NVLink domain"
+    return f"{ranks} spare GPUs (cluster.spare_devices), or 1 {near}"
 
 
 def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:

@@ -97,7 +97,7 @@ def restart_after_a_loss(config: RunConfig) -> str:
     has_spares = config.cluster.devices > config.parallel.devices
     return (
         f"If a GPU is lost, {'spares take over' if has_spares else 'the job waits for it'}. "
-        "The command then starts again unchanged, and must resume from its own checkpoint."
+        "The command then starts again, and must resume from its own checkpoint."
     )
 
 

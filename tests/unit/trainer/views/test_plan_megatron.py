@@ -7,8 +7,11 @@ from megatron_stage import shape_of
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.flags import Flags, job_settings
+from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.views.plan_formatting import after_a_loss
 
 
@@ -92,3 +95,23 @@ def test_there_is_nothing_to_draw(plan):
 def test_the_sentence_for_a_dry_run(spares, saves, words):
     shape = shape_of(fewest_replicas=3)
     assert words in after_a_loss(shape, devices_of(shape, spares=spares), saves)
+
+
+@pytest.mark.parametrize(("tensor", "neighbors", "spares"), [(1, 0, 1), (4, 0, 4), (2, 8, 8)])
+def test_a_job_with_one_expert_parallel_group_names_the_spares_that_the_planner_needs(
+    tensor, neighbors, spares
+):
+    replicas = 16 // tensor
+    settings = {
+        "script": {"world_size": 16},
+        "parallel": {"tensor": tensor, "pipeline": 1, "replicas": replicas},
+        "megatron": {"replicas_together": replicas, "neighbors": neighbors},
+        "train": {"steps": 9, "global_batch_size": 16, "micro_batch_size": 1, "seq_length": 8},
+        "checkpoint": {"every_seconds": None},
+    }
+    tree = job_settings(Script(__file__, (), 16), Flags(settings, [], (), ()), {})
+    config = RunConfig.model_validate(tree | {"cluster": {"nodes": 3, "spare_devices": 8}})
+    assert f"a lost GPU needs {spares} spare GPU" in str(obstacles_of(config).protection)
+    shape, devices = job_shape(config), cluster_devices(config)
+    assert "continues at full speed" in after_a_loss(shape, devices[: 16 + spares])
+    assert "waits" in after_a_loss(shape, devices[: 15 + spares])
