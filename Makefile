@@ -152,11 +152,12 @@ list-chaos: ## List the parts of `make chaos`, which are targets of about an hou
 	@printf '%s\n' $(CHAOS_PARTS)
 
 PEERS := $(VENV)-peers
-bench: kube-install $(PEERS)/.installed conda-install $(CONDA)/packages/nvrx ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
+bench: kube-install $(PEERS)/.installed conda-setup ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
 	$(BIN)/python -m benchmarks.uneven
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
 	$(BIN)/python -m benchmarks.cost_of_loss
+	$(call path) $(CONDA)/bin/python -m benchmarks.recipes
 	$(BIN)/python -m benchmarks.expert_parallel
 	$(BIN)/python -m benchmarks.simulate
 	$(BIN)/python -m benchmarks.published
