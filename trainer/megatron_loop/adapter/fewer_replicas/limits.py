@@ -79,6 +79,8 @@ def why_no_recomputation(settings: Any) -> str:
         return "the model is not a GPTModel"
     if flags.get("peft"):
         return "a recomputed layer gets no gradients behind a frozen embedding"
+    if flags.get("teacher") or flags.get("export_kd_teacher_load"):
+        return "distillation reads outputs inside the layers, which get no gradients if recomputed"
     return next(given_flags(flags, _NO_RECOMPUTATION), "")
 
 

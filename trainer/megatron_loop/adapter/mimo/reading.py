@@ -64,6 +64,8 @@ class Grids:
     def _obstacles(self, args: Namespace) -> Iterator[str]:
         if cuda_graphs.are_used(args):
             yield "everstep cannot switch CUDA graphs off in the configs of a MIMO model's modules"
+        if getattr(args, "moe_expert_rank_capacity_factor", None):
+            yield "everstep cannot remove the rank capacity factor from a MIMO model's modules"
         if not args.calculate_per_token_loss:
             yield "without --calculate-per-token-loss, each module averages over its own replicas"
         for grid in self.all:

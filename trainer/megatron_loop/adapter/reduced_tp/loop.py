@@ -211,4 +211,8 @@ def overrides(args: dict[str, Any]) -> dict[str, Any]:
     if args["moe_token_dispatcher_type"] == "flex":
         # The flex dispatcher has kernels only for some numbers of ranks.
         changed["moe_token_dispatcher_type"] = "alltoall"
+    if args.get("moe_flex_dispatcher_backend") == "ncclep":
+        # Megatron rejects NCCL EP's settings with any other dispatcher.
+        changed["moe_flex_dispatcher_backend"] = "deepep"
+        changed |= dict.fromkeys(("moe_dispatch_fwd_dtype", "moe_combine_bwd_dtype"), "bf16")
     return changed
