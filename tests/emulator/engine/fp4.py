@@ -77,6 +77,11 @@ def values(tensor, usage):
     return result.view(codes.shape) if usage == "rowwise" else result.T.contiguous()
 
 
+def pad_scales(scales):
+    """Give the scales that sequence parallelism has gathered the shape that cuBLAS needs."""
+    return functional.pad(scales, (0, -scales.shape[1] % 4, 0, -len(scales) % 128))
+
+
 # The distributed optimizer casts its shard of each weight, in blocks of 16 by 16.
 
 
