@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import argparse
 import csv
+import gc
 import os
 import re
 import sys
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec, module_from_spec
@@ -36,6 +38,8 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.inspection import megatron_script
 from everstep.trainer.inspection.copies import in_forked_children
 from everstep.trainer.launch.megatron.flags import job_settings
+from everstep.trainer.megatron_loop.adapter import preloading
+from everstep.trainer.megatron_loop.adapter.bridge.config import default_flags
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 
 FAMILIES = "llama", "deepseek", "qwen", "nemotronh", "gpt_oss", "kimi"
@@ -99,7 +103,10 @@ def read(name: str, path: Path, _rank: int) -> RunConfig:
         count=0,
     )
     script = Script(str(path), (), gpus)
-    with patch.object(megatron_script, "find_gpu", return_value=gpu):
+    with (
+        patch.object(megatron_script, "find_gpu", return_value=gpu),
+        patch.object(preloading, "recorded_imports", partial(nullcontext, [])),
+    ):
         flags = megatron_script.read(msgspec.json.encode((script, None, [])))
     cluster = {"nodes": gpus // per_node, "devices_per_node": per_node}
     config = RunConfig.model_validate(job_settings(script, flags, {}) | {"cluster": cluster})
@@ -153,6 +160,9 @@ def main() -> None:
         restart_on_emulator()
     progress("Importing Megatron Bridge")
     found, rows = recipes(), []
+    # Spare each forked read this work.
+    default_flags()
+    gc.freeze()
     names = sorted(name for name in found if re.search(options.match, name))
     with scratch_folder() as folder:
         # transformers prefers a folder to the model of that name.

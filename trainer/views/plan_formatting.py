@@ -104,6 +104,8 @@ def loss_outcome(shape: JobShape, outcome: Outcome | NoPlan, saves: bool) -> str
     batch = outcome.batch_sizes or "the same global batch"
     speed = f"and {batch}, at {outcome.throughput:.0%} of its throughput"
     hint = outcome.tolerance_hint and f". Setting {outcome.tolerance_hint}"
+    if outcome.why_eager:
+        hint += f". CUDA graphs are then off, because {outcome.why_eager}"
     if not outcome.guests:
         why = outcome.why_no_guest and f". Reduced TP is not used: {outcome.why_no_guest}"
         return f"{replicas} {speed}{why}{hint}"

@@ -41,5 +41,7 @@ def test_the_job_continues_without_a_gpu_and_grows_back(stock, tmp_path, factor,
 @pytest.mark.parametrize("factor", [AMPLE, OVERFLOWS])
 def test_a_kill_ends_on_the_bits_of_stock_megatron(stock, tmp_path, factor):
     reference = stock(JOB, factor, ranks=2, **SCRIPT)
-    job = run_job(tmp_path, JOB, factor, gpus=2, faults=[kill(3, "backward", 1)], **SCRIPT)
+    job = run_job(
+        tmp_path, JOB, factor, gpus=3, spares=1, faults=[kill(3, "backward", 1)], **SCRIPT
+    )
     check_same_bits(job, reference)

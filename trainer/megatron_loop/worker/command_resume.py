@@ -42,7 +42,8 @@ def choose(setting: str | None, *, is_restart: bool) -> Choice:
         return Choice(warning=_UNCONFIRMED)
     if not resume.pattern:
         return Choice(resume.words if is_restart else ())
-    found = sorted(_matches(Path.cwd(), resume.pattern), key=_recency, reverse=True)
+    matches = (it for it in _matches(Path.cwd(), resume.pattern) if it.suffix != ".tmp")
+    found = sorted(matches, key=_recency, reverse=True)
     if found and not resume.markers and found[0].is_dir():
         doubt = f"{found[0]} may be half written. Name its last file in {{newest:PATTERN:FILE}}"
         return Choice(resume.naming(str(found[0])), doubt)
@@ -52,6 +53,12 @@ def choose(setting: str | None, *, is_restart: bool) -> Choice:
         if missing is None:
             return Choice(resume.naming(str(checkpoint)), incomplete)
         incomplete = incomplete or f"{checkpoint} is incomplete, as it has no {missing}"
+    if len(found) > 1:
+        # One torn save is plausible. With more, FILE is wrong, and a new run would overwrite them.
+        raise FileNotFoundError(
+            f"{incomplete}, and so are all older ones. Correct FILE in megatron.resume_arguments, "
+            "or remove them to begin at step 1"
+        )
     why = incomplete or f"Nothing matches {Path.cwd() / resume.pattern}"
     warning = f"{why}. The command gets no megatron.resume_arguments, and may begin at step 1"
     return Choice(warning=warning if found or is_restart else "")
@@ -76,11 +83,13 @@ def _entries(folder: Path, pattern: str) -> list[Path]:
         return []
 
 
-def _recency(checkpoint: Path) -> tuple[list[list[int]], int, Path]:
+def _recency(checkpoint: Path) -> tuple[list[int], list[list[int]], int, Path]:
     """Order checkpoints by the numbers in their names, because a copy changes their times."""
     numbers = [[*map(int, re.findall(r"\d+", name))] for name in reversed(checkpoint.parts)]
+    # A name may also contain a loss or a date.
+    step = re.findall(r"(?:step|iter|iteration)s?[-_=]?(\d+)", checkpoint.name)
     # A suffix marks something derived, such as checkpoint-5-merged.
-    return numbers, -len(checkpoint.name), checkpoint
+    return [*map(int, step)], numbers, -len(checkpoint.name), checkpoint
 
 
 def share(assignment: Assignment, arguments: Sequence[str] | None) -> None:

@@ -43,6 +43,18 @@ def test_a_half_written_checkpoint_is_passed_over(written):
     assert arguments == loading("v0/step-5") and "step-10 is incomplete" in warning
 
 
+def test_neither_a_loss_in_the_name_nor_a_temporary_file_counts():
+    save(".", files=["loss=3.2-step=100", "loss=2.1-step=900", "loss=2.0-step=1000.tmp"])
+    [chosen] = choose("{newest:loss*}", is_restart=True).arguments
+    assert chosen.endswith("step=900")
+
+
+def test_a_misspelled_marker_does_not_begin_the_run_anew():
+    save("step-5", "step-10")
+    with pytest.raises(FileNotFoundError, match="has no trackr, and so are all older ones"):
+        choose("{newest:step-*:trackr}", is_restart=True)
+
+
 def test_a_directory_without_a_marker_is_used_with_a_warning():
     save("5", ".6")
     arguments, warning = choose("--load={newest:*}/model", is_restart=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -116,12 +116,19 @@ def switch_off(config: Any) -> list[str]:
     return notes
 
 
+@cache
+def default_flags() -> dict[str, Any]:
+    """Return the defaults of Megatron-LM's flags, whose parser is slow to build."""
+    from megatron.training.arguments import add_megatron_arguments
+
+    return vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
+
+
 def flags_of(config: Any) -> Namespace:
     """Return Megatron-LM's flags for the same job. Flags that Bridge lacks keep their defaults."""
     from megatron.core.datasets.gpt_dataset import GPTDatasetConfig
-    from megatron.training.arguments import add_megatron_arguments
 
-    flags = vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
+    flags = dict(default_flags())
     for part in _parts(config):
         flags |= {name: getattr(part, name, None) for name in _field_names(part)}
     flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
