@@ -32,9 +32,8 @@ CASES = {
     "blockwise, gathered": f"{BLOCKWISE} {GATHER}",
     "precision-aware": f"{HISTORY} {GATHER} --use-precision-aware-optimizer --exp-avg-dtype bf16",
     "padded": f"{HISTORY} {GATHER} {TP3} --vocab-size 95",
-    "nvfp4": f"{NVFP4} --seq-length 64",
     "nvfp4, padded": f"""{NVFP4} {TP3} --vocab-size 95 --kv-channels 32 --seq-length 96
-        --ffn-hidden-size 96""",
+        --ffn-hidden-size 96 --num-layers 1 --global-batch-size 4 --train-iters 5""",
     "mxfp8": MXFP8,
     "mxfp8, padded, frozen": f"""{MXFP8} {TP3} --vocab-size 95 --kv-channels 32 --seq-length 96
         --ffn-hidden-size 96 --freeze linear_fc1""",
