@@ -123,11 +123,16 @@ class SnapshotSchedule:
         with suppress(StateUnsupported):
             size = 0 if self._why_none else state.expected_bytes()
         at_first, later = self._memory.agree(size)
-        if self._memory.problem and self._assignment.snapshots.trial:
-            raise HostMemoryShort(f"The snapshots do not fit, because {self._memory.problem}.")
+        if self._memory.problem:
+            self._refuse_update(self._memory.problem)
         self._use_slots(later)
         if at_first < later:
             self._begin_with_one_slot()
+
+    def _refuse_update(self, lack: str) -> None:
+        """Have the job undo an update that is still on trial, rather than lose its snapshots."""
+        if self._assignment.snapshots.trial and self._commits.committed is None:
+            raise HostMemoryShort(f"The snapshots do not fit, because {lack}.")
 
     def _begin_with_one_slot(self) -> None:
         self._commits.most_slots = 1
@@ -270,10 +275,11 @@ class SnapshotSchedule:
             words.append(f"{COST}{cost:.2g}")
         self._votes_on_cost = False
         if self._snapshots.are_on and self._snapshots.problem:
+            if self._snapshots.lacks_memory:
+                self._refuse_update(self._snapshots.problem)
+                self._lacks_memory_since = self._done()
             self._report_none(self._snapshots.problem)
             words.append(NO_SNAPSHOTS)
-            if self._snapshots.lacks_memory:
-                self._lacks_memory_since = self._done()
         if self._snapshots.are_on and self._commits.needs_memory:
             fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
             words += [NO_OLDER] * (not fits)
