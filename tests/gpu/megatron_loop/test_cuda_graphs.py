@@ -18,7 +18,7 @@ SHORT = f"{FLAGS} {GRAPHS} --num-layers 2 --train-iters 6 --eval-iters 0"
     [
         pytest.param("full_iteration --optimizer-cuda-graph", id="full"),
         pytest.param("transformer_engine --hidden-dropout 0.1", id="engine"),
-        pytest.param("local", marks=pytest.mark.chaos),
+        "local",
     ],
 )
 def test_ranks_with_captured_collectives_recover_in_place(stock, tmp_path, kind):
