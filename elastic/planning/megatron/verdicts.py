@@ -278,7 +278,7 @@ def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Ver
     outcome, reason, _ = _finding(check, seen, {})
     if known is None or outcome is Outcome.POSTPONED:
         return Verdict(kind, outcome, reason, None, covered)
-    is_blurred = seen.why_other_masks or (check.has_other_layout and seen.why_other_data)
+    is_blurred = check.has_other_layout and (seen.why_other_masks or seen.why_other_data)
     tolerance = OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen)
     if _distance(known, seen.result, tolerance) > 1:
         outcome, reason = Outcome.RETRIED, _comparison(known, seen.result)

@@ -68,12 +68,12 @@ def test_without_a_spare_it_has_the_same_samples_on_fewer_replicas(stock, tmp_pa
     assert len({(line["flops"], line["gpus"]) for line in job.run.steps}) == 1
 
 
-def check_on_fewer_replicas(job, reference):
+def check_on_fewer_replicas(job, reference, weight_tolerance=1e-5):
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert [len(plan["degrees"]) for plan in job.entries("plan")] == [3, 2]
     assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
     ours, theirs = job.ranks.ranks[0], reference.ranks[0]
-    torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
+    torch.testing.assert_close(ours.weights, theirs.weights, atol=weight_tolerance, rtol=0)
     (validated,) = (line["valid_loss"] for line in job.run.steps if line.get("valid_loss"))
     log = (reference.folder / "rank-2.log").read_text()
     logged = log.partition("loss at iteration 4 | lm loss value:")[2].split()[0]

@@ -104,6 +104,8 @@ def test_a_bridge_recipe_drops_a_replica(stock, tmp_path, kind, warm_up):
     rerun_state_machine.check_for_nan_in_loss=False"""
     faults, patches = [kill(2, "backward", 1)], [partial(note_replays, tmp_path)]
     job = run_recipe(tmp_path, EXACT, graphs, gpus=3, faults=faults, patches=patches)
-    check_on_fewer_replicas(job, stock(EXACT, graphs, ranks=3, **STOCK))
+    # Transformer Engine's graphs round to bfloat16, which magnifies another order of summation.
+    tolerance = 5e-5 if kind == "transformer_engine" else 1e-5
+    check_on_fewer_replicas(job, stock(EXACT, graphs, ranks=3, **STOCK), tolerance)
     assert worlds_with_graphs(job) == {3, 2}
     assert {*job.processes[1].values()} < {*job.processes[0].values()}

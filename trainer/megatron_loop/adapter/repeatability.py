@@ -50,7 +50,8 @@ def why_start_is_random(model: Sequence[nn.Module]) -> str:
     A full-iteration graph draws an extra number in each replay, and Megatron's own layer graphs
     draw some while they warm up. Only Transformer Engine puts the generators back.
     """
-    kind = getattr(library.current().arguments(), "cuda_graph_impl", None)
+    flags = vars(library.current().arguments())
+    kind = "local" if flags.get("enable_cuda_graph") else flags.get("cuda_graph_impl")
     setting = _random_setting(model) if kind in ("local", "full_iteration") else ""
     return setting and f"the random numbers of {setting} depend on when CUDA graphs are captured"
 

@@ -91,6 +91,10 @@ def reset_torch() -> None:
     torch.clear_autocast_cache()
     if torch.cuda.is_initialized():
         torch.cuda.set_stream(torch.cuda.default_stream())
+        # With mode="reduce-overhead", compiled code would replay the graphs that are now destroyed.
+        trees = sys.modules.get("torch._inductor.cudagraph_trees")
+        if trees and trees.get_manager(torch.cuda.current_device(), create_if_none_exists=False):
+            torch.compiler.reset()
 
 
 def release_memory() -> None:

@@ -41,7 +41,8 @@ def time_attention(chunks: Iterable[nn.Module], timer: Timer) -> Callable[[], No
         for core in module.children()
         if type(core).__name__ in _CLASSES
     ]
-    if layers and _is_captured(config := layers[0][0].config):
+    config: Any = layers[0][0].config if layers else None
+    if layers and _is_captured(config):
         return partial(_time_stand_in, timer, min(4 * config.hidden_size, _WIDEST_STAND_IN))
     for core, projection in {layers[(len(layers) - 1) // 2], layers[-1]} if layers else ():
         _wrap_forward(core, _Layer(core, projection, timer).attend)

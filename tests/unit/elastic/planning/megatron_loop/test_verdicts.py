@@ -57,11 +57,13 @@ def test_a_difference_that_does_not_repeat_is_no_mismatch():
     assert outcome(seen(norm=1.1), seen(norm=1.100001)) == "mismatch"
 
 
-@pytest.mark.parametrize(("norm", "expected"), [(1.1, "not_verified"), (2, "retried")])
-def test_graphs_excuse_other_masks_in_place_but_no_more(norm, expected):
+@pytest.mark.parametrize(("norm", "expected"), [(1.1, "not_verified"), (1.0, "mismatch")])
+def test_new_processes_must_confirm_other_masks_of_graphs(norm, expected):
     check = replace(SAME, reentry=Reentry(SAME.kind, False))
-    verdicts = judge(check, seen(norm=norm, why_other_masks="graphs"), ())
-    assert {verdict.outcome for verdict in verdicts} == {expected}
+    first = judge(check, seen(norm=1.1, why_other_masks="graphs"), ())
+    assert first[0].outcome == "retried"
+    layout, in_place = judge(SAME, seen(norm=norm, why_other_masks="graphs"), first)
+    assert (layout.outcome, in_place.outcome) == ("not_verified", expected)
 
 
 def test_a_trusted_script_continues_after_a_difference():
