@@ -10,6 +10,8 @@ from __future__ import annotations
 import builtins
 import errno
 import io
+import linecache
+import operator
 import os
 import re
 import shutil
@@ -88,6 +90,8 @@ class PrivateFiles:
         for name, handler in handlers.items():
             intercept(os, name, handler)
         intercept(shutil, "rmtree", self._remove_tree)
+        # `inspect.stack()` runs this for every frame. At worst, it now reads a private file again.
+        intercept(linecache, "checkcache", operator.call)
         opening = update_wrapper(_Function(partial(_open_file, io.open)), io.open)
         vars(builtins)["open"] = vars(io)["open"] = opening
         # Python 3.13 keeps the functions for `Path.glob` in a class.

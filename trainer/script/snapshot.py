@@ -10,6 +10,7 @@ This module does not import torch. `trainer.script.user_files` creates the snaps
 
 from __future__ import annotations
 
+import inspect
 import io
 import linecache
 import os
@@ -204,6 +205,9 @@ def absolute(path: str | Path) -> str:
 
 def run_command(script: Script) -> None:
     """Run a script or module with its arguments as `python` would, but from the code snapshot."""
+    # This process began as `python -c`. For that frame, each `inspect.stack()` would search all
+    # modules in vain, and some frameworks call it for every line that they log.
+    inspect.modulesbyfile["<string>"] = ""
     sys.argv = [script.path, *script.arguments]
     sys.path.insert(0, str(Path.cwd() if script.module else script_folder(script.path)))
     if script.module:

@@ -12,6 +12,7 @@ snapshot is withheld, and the ranks abandon both steps. Only a save waits for th
 from __future__ import annotations
 
 import atexit
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -223,7 +224,8 @@ class Steps:
         self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
         keeper.evict()
         self._interruption.check()
-        print(mark_of(assignment.rank, assignment.plan.generation, TRAINS))
+        # A framework may have replaced `print` with its logger.
+        sys.stdout.write(f"{mark_of(assignment.rank, assignment.plan.generation, TRAINS)}\n")
         self._link.send(keeper.counts())
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
 
