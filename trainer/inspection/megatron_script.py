@@ -286,6 +286,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
     context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
+    lacking = features.why_not_fewer(has_experts=bool(args.num_experts))
     unreadable = features.why_no_snapshots(has_fsdp=args.use_megatron_fsdp)
     found = {
         "bridge": getattr(args, "bridge", None),
@@ -295,7 +296,7 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         **neighbor_settings(args, os.environ),
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
-        "why_not_fewer": why_not(args) or features.why_not_fewer() or None,
+        "why_not_fewer": why_not(args) or lacking or None,
         "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
         "why_no_recomputation": why_no_recomputation(args) or None,
         "cuda_graphs": cuda_graphs.kind_of(args),

@@ -45,7 +45,7 @@ def rare_ends():
 
 
 def own_loop():
-    """The loop has its own copies of a step's functions, and dies once in iteration 5."""
+    """The loop calls its step by another name than Megatron's, and dies once in iteration 5."""
     # Without hooks there are no workarounds either, so the script needs them as under torchrun.
     utils.compile_helpers = lambda: None
     safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {(PosixPath.__module__, "PosixPath")}
@@ -62,8 +62,18 @@ def own_loop():
             os.kill(os.getpid(), signal.SIGKILL)
         return step(*given, **named)
 
-    copies["train_step"] = step_or_die
-    replace_train(copies)
+    copies["own_step"] = step_or_die
+    replace_train(copies, " train_step(", " own_step(")
+
+
+def like_a_framework():
+    """It has all of the loop in its own module, and wraps loading without adding state."""
+    sys.path.append(str(Path.cwd()))
+    import copied_loop
+    import megatron.training
+
+    megatron.training.pretrain = copied_loop.pretrain
+    copied_loop.load_checkpoint = passing_on(copied_loop.load_checkpoint)
 
 
 def replace_train(namespace, *change):

@@ -16,7 +16,7 @@ megatron.training.pretrain = training.pretrain = copy["pretrain"]
 """
 WRAPS_SAVING = """
 save = training.save_checkpoint
-training.save_checkpoint = lambda *some, **named: save(*some, **named)
+training.save_checkpoint = lambda *some, **named: (save(*some, **named), average.save())
 """
 
 
@@ -31,7 +31,7 @@ def dry_run(folder, change, flags="", patches=()):
     return run
 
 
-def test_an_own_copy_of_the_loop_gets_restarts_and_a_warning_without_load(tmp_path):
+def test_a_pretrain_without_a_module_gets_restarts_and_a_warning_without_load(tmp_path):
     said = dry_run(tmp_path, OWN_COPY).output
     assert "protection: restarts" in said and "because the script has its own training" in said
     assert "unless --save and --load name the same directory" in said
@@ -54,7 +54,7 @@ def test_a_fork_without_a_name_that_every_job_needs_gets_restarts(tmp_path):
     assert "loop: megatron" in said
 
 
-def test_a_script_that_wraps_saving_is_told_to_register_its_state(tmp_path):
+def test_a_script_that_saves_more_is_told_to_register_its_state(tmp_path):
     said = dry_run(tmp_path, WRAPS_SAVING).output
     assert "protection: restarts" in said and "why_no_hooks" not in said
     assert "To raise it, pass that state to everstep.register_state" in said

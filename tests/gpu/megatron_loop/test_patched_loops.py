@@ -1,5 +1,6 @@
 """A script that replaces functions of Megatron's loop gets the protection that is still safe."""
 
+from importlib.metadata import distribution
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,20 @@ def test_replaced_and_wrapped_functions_keep_the_snapshots(stock, tmp_path):
     check_same_bits(job, stock(*FLAGS, ranks=2))
     assert job.entries("plan")[-1]["state_source"] == "peers"
     assert len({line["samples"] for line in job.run.steps}) == 1
+
+
+def test_a_copy_of_the_loop_recovers_in_place_on_fewer_replicas(stock, tmp_path):
+    source = distribution("megatron-core").locate_file("megatron/training/training.py").read_text()
+    source = source.replace("from . ", "from megatron.training ")
+    (tmp_path / "copied_loop.py").write_text(source.replace("from .", "from megatron.training."))
+    flags = SMALL, LOCAL_LAYERS, "--hidden-dropout 0 --attention-dropout 0"
+    faults = [kill(4, "backward", replica=1)]
+    job = run_job(tmp_path, "like_a_framework", *flags, SAVES, script=SCRIPT, faults=faults)
+    expected = pytest.approx(stock(*flags, ranks=2).losses, rel=1e-5)
+    assert [line["loss"] for line in job.run.steps] == expected, job.run.output
+    assert job.entries("plan")[-1]["snapshot"] is not None
+    before, after = job.processes
+    assert after == {0: before[0]}
 
 
 @pytest.mark.chaos

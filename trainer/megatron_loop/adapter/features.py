@@ -17,6 +17,7 @@ from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     DUMMY_MICROBATCHES,
+    DUMMY_ROUTING,
     FEWER_REPLICAS,
     VARYING_BATCHES,
 )
@@ -113,11 +114,12 @@ def why_no_snapshots(*, has_fsdp: bool) -> str:
     return _why_off([SNAPSHOTS]) or _why_off([FSDP_SNAPSHOTS] if has_fsdp else [], "0.19")
 
 
-def why_not_fewer(*, is_mimo: bool = False) -> str:
+def why_not_fewer(*, is_mimo: bool = False, has_experts: bool = False) -> str:
     """Return what Megatron lacks to run the job on fewer replicas, or ""."""
     own = bridge.BRIDGE_FEWER_REPLICAS if isinstance(library.current(), Bridge) else FEWER_REPLICAS
     needed = DUMMY_MICROBATCHES, own, *[MIMO_FEWER_REPLICAS] * is_mimo
-    return _why_off(needed, "0.19" if is_mimo else "0.16")
+    why = _why_off(needed, "0.19" if is_mimo else "0.14")
+    return why or _why_off([DUMMY_ROUTING] * has_experts, "0.16")
 
 
 def why_exact_batch() -> str:

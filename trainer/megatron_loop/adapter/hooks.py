@@ -5,7 +5,7 @@ long as a plan: they run from `attach` until `detach_all`, in the order of their
 never in the order in which the objects were created.
 
 If the script replaces or wraps such a function, the hooks move around the script's function, and
-still run once per call (`patches`).
+still run once per call (`patches`). They also go into a copy of the loop that it runs (`copies`).
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from operator import itemgetter
 from typing import Any
 from unittest.mock import patch
 
-from everstep.trainer.megatron_loop.adapter import origins
+from everstep.trainer.megatron_loop.adapter import copies, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.patches import Patch
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 Table = Mapping[str, Callable[..., Any]]
 """Megatron's functions, in the notation of `names`, each with the hook that gets its `Call`."""
@@ -66,6 +67,8 @@ _known: list[tuple[Callable[[Any], object], Mapping[str, object], object]] = []
 """For each module or class: what reads its patched names, its dict, and what they last held."""
 _attached: dict[type, object] = {}
 _replaced = ExitStack()
+_replaced_in_loop: list[tuple[object, object]] = []
+"""The globals of Megatron's loop that `replace` has changed: their old and their new values."""
 
 
 def install(features: Iterable[Feature]) -> None:
@@ -110,8 +113,30 @@ def follow_script() -> None:
             return
     except KeyError:
         pass  # A name is not in its owner's dict, so only the full check below can tell.
+    _follow_all()
+
+
+def watch_for_copies() -> None:
+    """Give the hooks of `pretrain` to each copy of it that the script imports."""
+    copies.watch_imports(_patch_of(Name.parse("pretrain")).entry_to)
+
+
+def enter_loop(call: Call) -> Any:
+    """Put the hooks into the loop that a call of `pretrain` is about to run."""
+    _follow_all()
+    return call()
+
+
+def _follow_all() -> None:
+    copies.find_train()
     for function in _patches.values():
         function.follow_script()
+        function.follow_copies()
+    for copy in copies.running:
+        for old, new in _replaced_in_loop:
+            # A copy may have imported it under another name.
+            for name in [name for name, value in vars(copy).items() if value is old]:
+                _replaced.enter_context(patch.object(copy, name, new))
     _list_known()
 
 
@@ -133,11 +158,18 @@ def is_changed_by_script(text: str) -> bool:
     follow_script()
     if (hooked := _patches.get(name.place())) and hooked.is_reassigned:
         return True
-    return any(origins.is_scripts(getattr(*place)) for place in name.places())
+    return any(origins.is_scripts(getattr(*place)) for place in name.places() + name.in_copies())
+
+
+def leads_to(function: object, text: str) -> bool:
+    """Return whether `function` is a hooked function, or a script's wrapper of it."""
+    return _patch_of(Name.parse(text)).is_reached_by(function)
 
 
 def replace(owner: object, name: str, value: object) -> None:
-    """Set `owner.name` to `value` until `detach_all`."""
+    """Set `owner.name` to `value` until `detach_all`. Copies of the loop follow the original."""
+    if any(owner is it for it in copies.modules_with(name)):
+        _replaced_in_loop.append((getattr(owner, name), value))
     _replaced.enter_context(patch.object(owner, name, value, create=True))
 
 
@@ -145,11 +177,13 @@ def detach_all() -> None:
     """Leave only the permanent hooks in Megatron, as a plan ends."""
     _attached.clear()
     _replaced.close()
+    _replaced_in_loop.clear()
     _activate()
 
 
 def forget_script() -> None:
     """Start again from Megatron's own functions, once the script's assignments are undone."""
+    copies.running.clear()
     for function in _patches.values():
         function.forget_script()
     _activate()

@@ -13,6 +13,9 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cache
+from importlib.machinery import ModuleSpec
+from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 MEGATRON_LOOP: Final = "megatron.training"
@@ -38,6 +41,7 @@ Observer = Callable[[Statement], AbstractContextManager[None]]
 
 _observers: list[Observer] = []
 _awaited: list[tuple[str, Callable[[], object]]] = []
+_after_each: list[Callable[[ModuleType], None]] = []
 
 
 def when_imported(module: str, action: Callable[[], object]) -> None:
@@ -49,8 +53,34 @@ def when_imported(module: str, action: Callable[[], object]) -> None:
     if module in sys.modules:
         action()
     else:
+        # The action may ask for `after_each_module` in the middle of the module that it is after.
+        _follow_loads()
         _awaited.append((module, action))
         _interception.update()
+
+
+def after_each_module(action: Callable[[ModuleType], None]) -> None:
+    """Call `action` with all loaded modules, and with each new one as soon as its code has run."""
+    _follow_loads()
+    _after_each.append(action)
+    for module in [*sys.modules.values()]:
+        if type(module) is ModuleType:
+            action(module)
+
+
+@cache
+def _follow_loads() -> None:
+    # Unlike `__import__`, this function is not called for modules that are already loaded.
+    bootstrap = vars(importlib)["_bootstrap"]
+    plain = bootstrap._load_unlocked
+
+    def load(spec: ModuleSpec) -> Any:
+        if type(module := plain(spec)) is ModuleType:
+            for action in _after_each:
+                action(module)
+        return module
+
+    bootstrap._load_unlocked = load
 
 
 def observe(observer: Observer) -> None:

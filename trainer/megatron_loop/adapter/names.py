@@ -11,12 +11,13 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pkgutil import resolve_name
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from everstep.trainer.megatron_loop.adapter import library, origins
+from everstep.trainer.megatron_loop.adapter import copies, library, origins
 
 _IMPORTED_BY: Final = {
     "megatron.training.arguments:parse_args": "megatron.training.initialize",  # Up to 0.17.
@@ -27,6 +28,10 @@ _IMPORTED_BY: Final = {
     ),
 }
 """The modules through which a function is called, and which have imported it by name."""
+_FORMERLY: Final = {
+    "megatron.training.datasets.data_samplers": "megatron.legacy.data.data_samplers",  # Up to 0.15.
+}
+"""The modules that Megatron has moved. Its loop imports the one that it has."""
 
 
 class Name(NamedTuple):
@@ -42,6 +47,8 @@ class Name(NamedTuple):
         """Split a declaration, and look up its module if it names none."""
         name, _, parameters = text.removesuffix("?").rstrip(")").partition("(")
         module, path = (name if ":" in name else library.current().locate(name)).split(":")
+        if module not in sys.modules and _FORMERLY.get(module) in sys.modules:
+            module = _FORMERLY[module]
         return cls(module, path, tuple(parameters.replace(",", " ").split()), text.endswith("?"))
 
     def place(self) -> tuple[object, str]:
@@ -55,8 +62,30 @@ class Name(NamedTuple):
         module = sys.modules.get(other or "")
         return [self.place(), *[(module, self.path)] * bool(module and hasattr(module, self.path))]
 
+    def in_copies(self) -> list[tuple[object, str]]:
+        """Return the places of a name of Megatron-LM's loop in the running copies of that loop."""
+        if not copies.running or self.module != library.Library.LOOP:
+            return []
+        return [(copy, self.path) for copy in copies.modules_with(self.path)[1:]]
+
+    def in_use(self) -> Any:
+        """Return what the loop that runs has under this name."""
+        return getattr(*[self.place(), *self.in_copies()][-1])
+
+    @contextmanager
+    def replaced(self, value: object) -> Iterator[None]:
+        """Give the name another value for a while, also in the copies of the loop."""
+        with ExitStack() as undo:
+            for owner, attribute in self.place(), *self.in_copies():
+                undo.callback(setattr, owner, attribute, getattr(owner, attribute))
+                setattr(owner, attribute, value)
+            yield
+
     def signature(self) -> inspect.Signature:
-        """Return the function's signature in Megatron, whatever a script has assigned since."""
+        """Return the function's signature in Megatron or its copy, in spite of any wrappers."""
+        for place in self.in_copies()[-1:]:
+            if not origins.takes_anything(own := inspect.signature(getattr(*place))):
+                return own
         return _signature(*self.place())
 
     def missing(self) -> str:
@@ -64,7 +93,9 @@ class Name(NamedTuple):
 
         The first answer holds, since a script may later put its own wrapper around the hooks.
         """
-        return _missing(self)
+        if (lacking := _missing(self)) or not (self.parameters and self.in_copies()):
+            return lacking
+        return _missing_parameter(self, self.signature(), f"the script's {self.path}")
 
 
 @cache
@@ -81,8 +112,13 @@ def _missing(name: Name) -> str:
         return spelled
     if not hasattr(owner, attribute):
         return "" if isinstance(owner, type) and _instances_have(owner, attribute) else spelled
-    needed = [p for p in name.parameters if not p.endswith("?")]
-    lacking = (p for p in needed if p not in name.signature().parameters)
+    if all(p.endswith("?") for p in name.parameters):
+        return ""
+    return _missing_parameter(name, _signature(owner, attribute), spelled)
+
+
+def _missing_parameter(name: Name, signature: inspect.Signature, spelled: str) -> str:
+    lacking = (p for p in name.parameters if not p.endswith("?") and p not in signature.parameters)
     return next((f"the parameter {p} of {spelled}" for p in lacking), "")
 
 

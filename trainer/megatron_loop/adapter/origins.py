@@ -44,6 +44,20 @@ def is_scripts(function: object) -> bool:
     return hasattr(function, "__wrapped__") and is_scripts(function.__wrapped__)
 
 
+def is_transparent(function: object) -> bool:
+    """Return whether a function is a decorator of everstep, torch or Megatron around another."""
+    if type(function) is not FunctionType or not hasattr(function, "__wrapped__"):
+        return False
+    return is_observer(function) or full_name(function).partition(".")[0] in _NOT_SCRIPTS
+
+
+def full_name(function: object) -> str:
+    """Return the module and the name with which a function was defined, in spite of `wraps`."""
+    if type(function) is FunctionType:
+        return f"{function.__globals__.get('__name__')}.{function.__code__.co_name}"
+    return f"{getattr(function, '__module__', '')}.{getattr(function, '__name__', '')}"
+
+
 def callees(function: object) -> Iterator[Callable[..., Any]]:
     """Yield the functions that `function` refers to, and then those that they refer to."""
     seen, level = {id(function)}, [function]
@@ -59,14 +73,15 @@ def callees(function: object) -> Iterator[Callable[..., Any]]:
 def signature_of(function: Callable[..., Any], name: str) -> inspect.Signature:
     """Return the signature of the function `name`, which a wrapper with `*args` may hide."""
     signature = inspect.signature(function)
-    if _takes_anything(signature):
+    if takes_anything(signature):
         named = (it for it in callees(function) if type(it) is FunctionType and it.__name__ == name)
-        hidden = (it for it in map(inspect.signature, named) if not _takes_anything(it))
+        hidden = (it for it in map(inspect.signature, named) if not takes_anything(it))
         return next(hidden, signature)
     return signature
 
 
-def _takes_anything(signature: inspect.Signature) -> bool:
+def takes_anything(signature: inspect.Signature) -> bool:
+    """Return whether a function has `*args`."""
     return any(it.kind is it.VAR_POSITIONAL for it in signature.parameters.values())
 
 

@@ -14,7 +14,7 @@ from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from everstep.trainer.megatron_loop.adapter import origins
+from everstep.trainer.megatron_loop.adapter import copies, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, disguised, positional_names
 
@@ -70,6 +70,24 @@ class Patch:
                     if not (self.stays_inside and self._leads_to_hooks(function)):
                         self._cover(place, is_megatrons=False)
 
+    def follow_copies(self) -> None:
+        """Put the hooks into the copies of the loop that have begun to run."""
+        for place in self._name.in_copies():
+            if place not in self._assigned:
+                self._assigned[place] = function = getattr(*place)
+                if _patch_of(function) is not self:
+                    # The search takes time, so it is left out where the answer changes nothing.
+                    matters = self.stays_inside or self.declared_inner
+                    is_wrapper = matters and self.is_reached_by(function)
+                    if not (self.stays_inside and is_wrapper):
+                        self._cover(place, is_megatrons=not is_wrapper)
+
+    def is_reached_by(self, function: object) -> bool:
+        """Return whether a function is an entry to the hooks, or a script's wrapper of one."""
+        return self._has_entry(function) or (
+            origins.is_scripts(function) and self._leads_to_hooks(function)
+        )
+
     def known(self) -> list[tuple[object, str, object]]:
         """Return each of the function's places, with what `follow_script` last saw there."""
         return [(*place, function) for place, function in self._assigned.items()]
@@ -77,7 +95,8 @@ class Patch:
     def forget_script(self) -> None:
         """Accept what the function's places hold, after a run of the script has been undone."""
         self.is_reassigned = False
-        self._assigned = {place: getattr(*place) for place in self._assigned}
+        lasting = (place for place in self._assigned if type(place[0]) is not copies.Copy)
+        self._assigned = {place: getattr(*place) for place in lasting}
         # A method that was patched for one plan is Megatron's own again.
         if not any(map(self._has_entry, self._assigned.values())):
             self._assigned = {}
@@ -96,7 +115,12 @@ class Patch:
         return self in map(_patch_of, origins.callees(function))
 
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
-        function, running = getattr(*place), self._running
+        self._assigned[place] = hooked = self.entry_to(getattr(*place), is_megatrons=is_megatrons)
+        setattr(*place, hooked)
+
+    def entry_to(self, function: Any, *, is_megatrons: bool = True) -> Callable[..., Any]:
+        """Return `function` with the hooks. Megatron's own, or a copy, also gets the inner ones."""
+        running = self._running
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
         new_call = Call
 
@@ -121,9 +145,8 @@ class Patch:
                 if follows:
                     self._on_call()
 
-        self._assigned[place] = hooked = disguised(entry, function)
-        _entries[hooked] = self
-        setattr(*place, hooked)
+        _entries[hooked := disguised(entry, function)] = self
+        return hooked
 
 
 def _bound(declared: Declared, attached: Mapping[type, object]) -> Hooks:

@@ -32,6 +32,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import hidden_checkout
 from everstep.trainer.megatron_loop.adapter import (
+    copies,
     features,
     hooks,
     imports,
@@ -45,7 +46,7 @@ from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
 from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN, NoHooks, Tripwires
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
+from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.recipe import RUNNING, Called
@@ -170,8 +171,8 @@ def _with_callers(error: BaseException) -> BaseException:
 def _precede_pretrain(frames: list[traceback.FrameSummary]) -> bool:
     """Return whether a script that stopped in `frames` seems about to call Megatron's loop."""
     lines = (line for frame in frames for line in linecache.getlines(frame.filename))
-    megatrons = getattr(sys.modules.get("megatron.training.training"), "__file__", None)
-    is_in_copy = any(frame.name == "pretrain" and frame.filename != megatrons for frame in frames)
+    followed = {getattr(it, "__file__", None) for it in copies.modules_with("pretrain")}
+    is_in_copy = any(it.name == "pretrain" and it.filename not in followed for it in frames)
     return not is_in_copy and any(re.search(r"\bpretrain\b", line) for line in lines)
 
 
@@ -257,6 +258,7 @@ class _Reader:
 
     def end(self, outcome: Namespace | BaseException) -> NoReturn:
         self._recording.close()
+        copies.find_train()
         if isinstance(outcome, Namespace):
             flags = vars(outcome)
             renamed = {"hybrid_layer_pattern": flags.get("hybrid_override_pattern")}
@@ -294,6 +296,7 @@ class _Reader:
             for wrapper in self.pretrain, self.initialize_megatron:
                 if hasattr(module, wrapper.__name__):
                     around(module, wrapper.__name__, wrapper)
+        copies.watch_imports(partial(wrap, wrapper=self.pretrain))
 
     def parse(self, call: Call) -> Any:
         self.notes.extend(arguments.switch_off(args := self.final(call)))

@@ -17,7 +17,7 @@ class Call:
     The arguments go by name, because their order differs between versions of Megatron.
     """
 
-    _function: Callable[..., Any]
+    function: Callable[..., Any]
     _names: list[str]
     """The names of the function's positional parameters."""
     _given: Sequence[Any]
@@ -51,11 +51,11 @@ class Call:
         named = None if self._arguments is None else self._arguments.copy()
         if wrappers := self._wrappers:
             return wrappers[-1](
-                Call(self._function, self._names, self._given, self._named, wrappers[:-1], named)
+                Call(self.function, self._names, self._given, self._named, wrappers[:-1], named)
             )
         if named is None:
-            return self._function(*self._given, **self._named)
-        return self._function(*list(map(named.pop, self._names)), **named)
+            return self.function(*self._given, **self._named)
+        return self.function(*list(map(named.pop, self._names)), **named)
 
 
 def positional_names(signature: inspect.Signature) -> list[str]:

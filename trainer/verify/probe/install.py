@@ -13,10 +13,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from everstep.trainer.megatron_loop.adapter.imports import after_each_module
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.verify.orders import VARIABLE, Orders
 from everstep.trainer.verify.probe.imports import after_import
@@ -66,6 +68,13 @@ class _Probe:
         for name, hook in hooks.items():
             module, path = name.split(":")
             after_import(module, partial(_wrap_if_present, module, path, hook))
+        after_each_module(self._watch_copy_of_loop)
+
+    def _watch_copy_of_loop(self, module: ModuleType) -> None:
+        names = vars(module)
+        is_own = getattr(names.get("training_log"), "__globals__", None) is names
+        if is_own and "train_step" in names and not module.__name__.startswith("megatron."):
+            around(module, "training_log", self._log)
 
     @cached_property
     def _updates(self) -> Updates:

@@ -2,12 +2,14 @@
 
 import sys
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, padding
+from everstep.trainer.megatron_loop.adapter.wrapping import wrap
 
 RIGHT = audit.Audit(
     counts_batches=True,
@@ -119,3 +121,14 @@ def test_a_dummy_microbatch_adds_nothing_to_a_pair_that_the_script_sums(with_pee
 
     _, report = padding._padding_loss(loss_function, torch.ones(()))
     assert (report["summed"].tolist(), report["own"].tolist()) == ([3, 3], [0, 0])
+
+
+def test_a_dummy_microbatch_has_no_tokens_but_its_loss_can_be_divided_by_them():
+    def as_in_megatron_14(num_microbatches):
+        loss, tokens, _ = padding._padding_loss(
+            lambda it: (it, torch.tensor(7), {}), torch.ones(())
+        )
+        return loss / tokens / num_microbatches, tokens
+
+    step = padding._Step(None, 2, [], None, is_padding=True)
+    assert wrap(as_in_megatron_14, partial(padding.end_forward, step))(3) == (0, 0)

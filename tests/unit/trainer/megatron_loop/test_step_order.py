@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import copies, library
 from everstep.trainer.megatron_loop.adapter.steps.order import StepOrder, why_not_followed
 
 LOOP = """
@@ -27,13 +27,15 @@ STEP = "loop.train_step(), loop.training_log()"
         ("loop.train_step = lambda: None", ""),
         (f"loop.train = lambda: ({STEP}, loop.checkpoint_and_decide_exit())", ""),
         (f"loop.train = lambda: ({STEP})", "checkpoint_and_decide_exit"),
-        (f"{LOOP}loop.train = train", "train_step or training_log or checkpoint_and_decide_exit"),
+        (f"{LOOP}loop.train = train", ""),
+        (f"{LOOP}loop.train = lambda: train()", ""),
         (f"{LOOP}loop.pretrain = pretrain", "setup_model_and_optimizer or train"),
     ],
 )
 def test_a_loop_must_refer_to_megatrons_functions(monkeypatch, script, lacking):
     monkeypatch.setitem(sys.modules, "some_loop", loop := ModuleType("some_loop"))
     monkeypatch.setattr(library.Library, "LOOP", "some_loop")
+    monkeypatch.setattr(copies, "running", [])
     exec(LOOP, vars(loop))
     exec(script, {"loop": loop})
     assert why_not_followed().partition(";")[0].partition("call Megatron's ")[2] == lacking

@@ -6,12 +6,15 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from importlib import import_module
 from itertools import repeat
 from typing import Any
 
 import torch
 
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas, SampleOrder
+from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.megatron_loop.adapter.steps.feature import SAMPLER
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
@@ -36,14 +39,10 @@ class Loaders:
 
     def skip_iteration(self, call: Call) -> Any:
         """Make --iterations-to-skip discard as many microbatches as this replica runs in a step."""
-        from megatron.training import training
-
-        full_count = training.get_num_microbatches
-        training.get_num_microbatches = lambda: self.replicas().skipping.padded_count(full_count())
-        try:
+        name = Name.parse("get_num_microbatches")
+        full_count = name.in_use()
+        with name.replaced(lambda: self.replicas().skipping.padded_count(full_count())):
             return call()
-        finally:
-            training.get_num_microbatches = full_count
 
 
 StepCounts = Callable[[SampleOrder], Iterator[int]]
@@ -55,8 +54,7 @@ class DealtSampler:
     """A batch sampler for fewer replicas, which starts where Megatron's `sampler` would."""
 
     def __init__(self, sampler: Any, replicas: Replicas, step_counts: StepCounts) -> None:
-        from megatron.training.datasets import data_samplers
-
+        data_samplers = import_module(Name.parse(SAMPLER).module)
         if type(sampler) is data_samplers.MegatronPretrainingRandomSampler:
             if not replicas.plan.deferral.is_exact:
                 raise ValueError(

@@ -18,6 +18,7 @@ _FULL_GRAPH = "megatron.core.full_cuda_graph:FullCudaGraphWrapper"
 _MOE = "megatron.core.transformer.moe"
 _MTP = "megatron.core.transformer.multi_token_prediction"
 _SCHEDULES = "megatron.core.pipeline_parallel.schedules"
+_COUNT_TOKENS = f"{_MOE}.router:TopKRouter._apply_expert_bias"  # From 0.16 on.
 NEEDS_ALL_GPUS: Final = "The job needs a spare for each GPU that it loses."
 REDUCTIONS_END: Final = (
     "megatron.core.distributed.finalize_model_grads:reset_model_temporary_tensors(model)"
@@ -36,7 +37,7 @@ _IN_STEPS = {
     f"{_SCHEDULES}:backward_step_multimodule(output_tensor)?": padding.backward,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
-    f"{_MOE}.router:TopKRouter._apply_expert_bias": padding.skip_padding,
+    f"{_COUNT_TOKENS}?": padding.skip_padding,
     f"{_MOE}.moe_logging:MoEMetricsTracker.record(value)?": padding.log_router_loss,
     f"{_MOE}.router:save_to_aux_losses_tracker(loss)?": padding.log_router_loss,  # Up to 0.17.
     f"{_MTP}:MTPLossAutoScaler.forward(ctx)": padding.attach_loss,
@@ -70,6 +71,10 @@ DUMMY_MICROBATCHES: Final = Feature(
         "megatron.core.utils:get_model_config",
         "megatron.training.global_vars:_GLOBAL_ARGS",
     ),
+)
+
+DUMMY_ROUTING: Final = Feature(
+    "dummy microbatches in MoE layers", without=NEEDS_ALL_GPUS, uses=(_COUNT_TOKENS,)
 )
 
 FEWER_REPLICAS: Final = Feature(

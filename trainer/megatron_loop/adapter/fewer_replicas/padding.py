@@ -197,12 +197,13 @@ def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) 
     shared: list[torch.Tensor] = []
     all_reduce = wrap(torch.distributed.all_reduce, partial(_add_nothing, shared))
     with patch.object(torch.distributed, "all_reduce", all_reduce):
-        *loss_and_tokens, report = loss_function(output, **named)
+        loss, *tokens, report = loss_function(output, **named)
     # Megatron sums pairs of a loss and its tokens. For single values, see `average_losses`.
     sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
     # A pair that the script has summed over the replicas holds their real microbatches.
     sums = [name for name in sums if storages_of(report[name]).isdisjoint(storages_of(shared))]
-    return *(term * 0 for term in loss_and_tokens), report | {key: report[key] * 0 for key in sums}
+    # 0.14 would divide by zero tokens, so there is one until `end_forward`.
+    return loss * 0, *(it * 0 + 1 for it in tokens), report | {key: report[key] * 0 for key in sums}
 
 
 def _add_nothing(shared: list[torch.Tensor], call: Call) -> Any:
@@ -245,6 +246,7 @@ def end_forward(step: _Step, call: Call) -> Any:
     output, tokens = call()
     if step.is_padding:
         setattr(_first_tensor(output), _MARK, True)
+        tokens = tokens * 0
     return output, tokens
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
-from unittest.mock import patch
 
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
@@ -50,10 +49,10 @@ class VaryingBatches:
         return self.after_step(call)
 
     def log(self, call: Call) -> Any:
-        module, name = Name.parse(self._library.LOGGED_MICROBATCHES).place()
-        count = _Microbatches(getattr(module, name)())
+        name = Name.parse(self._library.LOGGED_MICROBATCHES)
+        count = _Microbatches(name.in_use()())
         count.corrected = self._corrected
-        with patch.object(module, name, lambda: count):
+        with name.replaced(lambda: count):
             return self.after_step(call)
 
     def after_step(self, call: Call) -> Any:

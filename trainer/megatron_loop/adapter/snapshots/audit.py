@@ -17,8 +17,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.trainer.megatron_loop.adapter import hooks, library, origins
-from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code
+from everstep.trainer.megatron_loop.adapter import copies, hooks, library, origins
+from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.megatron_loop.adapter.snapshots import checkpoint_code, wrappers
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.script.registered_state import registered
 
@@ -35,7 +36,7 @@ def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
     """Audit the functions that save and load checkpoints."""
     if not args.save:
         return ""
-    if not registered and (wrapped := _changed_function()):
+    if not registered and (wrapped := _wrapper_with_state()):
         return (
             f"the script changes {wrapped}, so its checkpoints may keep state of its own; pass "
             f"that state to everstep.register_state, {_OVERRULE}"
@@ -54,7 +55,7 @@ def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
 def warn_of_unsaved_state(iteration: int) -> None:
     """Warn after the load of a checkpoint if nothing seems to have loaded the registered state."""
     lacking = registered and registered.keys() - checkpoint_code.strings_in(_loading_code())
-    if lacking and not _changed_function():
+    if lacking and not _wrapper_with_state():
         print(
             f"WARNING: The checkpoint of iteration {iteration} lacks the registered state "
             f"({', '.join(sorted(lacking))}). It starts anew, unless the script loads it itself."
@@ -80,7 +81,7 @@ class SavedEntries:
     def generate(self, call: Call) -> Any:
         entries = call()
         # A script that registers anything answers for what its own wrappers add.
-        if not (registered and _changed_function()):
+        if not (registered and _wrapper_with_state()):
             audited = checkpoint_code.written_entries(_saving_code(), {})
             if why := _why_lacking(set(map(str, entries)) - audited.keys()):
                 self._report(why)
@@ -103,11 +104,17 @@ def _state_among(saving: list[ast.AST], loading: list[ast.AST], args: Namespace)
     return {key for key in written if written[key]} & checkpoint_code.strings_in(loading)
 
 
-def _changed_function() -> str:
-    functions = "save_checkpoint", "load_checkpoint", "generate_state_dict"
-    names = [f"{_checkpointing()}:{name}" for name in functions]
-    names += "save_checkpoint", "load_checkpoint", "save_checkpoint_and_time"
-    return next(filter(hooks.is_changed_by_script, names), "").rpartition(":")[2]
+def _wrapper_with_state() -> str:
+    """Name a function of saving or loading to which the script may have added state, and where."""
+    modules = map(sys.modules.get, (_checkpointing(), library.current().LOOP))
+    megatron = [*filter(None, modules)]
+    for name in wrappers.FUNCTIONS:
+        changed = filter(hooks.is_changed_by_script, (f"{_checkpointing()}:{name}", name))
+        owners = [Name.parse(text).place()[0] for text in changed] + [*copies.running]
+        for function in (getattr(it, name) for it in owners if hasattr(it, name)):
+            if place := wrappers.suspect_code(function, name, megatron):
+                return f"{name} (see {place})"
+    return ""
 
 
 def _may_register(script: str) -> bool:

@@ -10,7 +10,7 @@ import linecache
 import re
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 STOCK_ENTRY: Final = re.compile(
@@ -29,6 +29,28 @@ def source_of(function: Any) -> list[ast.AST]:
     return [] if code is None else [*_parsed(code, code.co_filename)]
 
 
+def definition_of(function: FunctionType) -> ast.FunctionDef | ast.Lambda | None:
+    """Return the node that defines a function, if the source leaves no doubt about it."""
+    nodes = (it for statement in source_of(function) for it in ast.walk(statement))
+    if (name := function.__code__.co_name) != "<lambda>":
+        return next(
+            (it for it in nodes if isinstance(it, ast.FunctionDef) and it.name == name), None
+        )
+    found = [it for it in nodes if isinstance(it, ast.Lambda)]
+    return found[0] if len(found) == 1 else None
+
+
+@lru_cache
+def definition_in(module: ModuleType, name: str) -> ast.AST | None:
+    """Return the node of a function in a module's file, whatever that name holds by now."""
+    text = "".join(linecache.getlines(str(module.__file__)))
+    found = re.search(rf"^def {re.escape(name)}\(.*?(?=^[\w@]|\Z)", text, re.MULTILINE | re.DOTALL)
+    try:
+        return ast.parse(found[0]).body[0] if found else None
+    except SyntaxError:
+        return None
+
+
 @lru_cache
 def _parsed(code: CodeType, file: str) -> list[ast.AST]:
     # `inspect.getsource` would take a tenth of a second of every recovery.
@@ -38,8 +60,10 @@ def _parsed(code: CodeType, file: str) -> list[ast.AST]:
     while length < len(lines) and lines[length].lstrip().startswith((")", "]", "}")):
         length += 1
     text = "".join(lines[:length])
+    # The nodes keep their line numbers in the file.
+    start = "if True:" * text[:1].isspace() + "\n" * (code.co_firstlineno - 1)
     try:
-        return [*ast.parse(f"if True:\n{text}" if text[:1].isspace() else text).body]
+        return [*ast.parse(start + text).body]
     except SyntaxError:
         return []
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.hooks import Feature, enter_loop, watch_for_copies
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.steps import arguments, data_indexes, workarounds
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
@@ -29,14 +29,11 @@ _BUILDER = f"{_DATASETS}.blended_megatron_dataset_builder:BlendedMegatronDataset
 _DDP = "megatron.core.distributed:DistributedDataParallel"
 _ITERATOR = "megatron.core.rerun_state_machine:RerunDataIterator"
 _OPTIMIZER = "megatron.core.optimizer.distrib_optimizer"
-_SAMPLERS = (
-    "megatron.training.datasets.data_samplers:MegatronPretrainingSampler",
-    "megatron.legacy.data.data_samplers:MegatronPretrainingSampler",  # Up to 0.15.
-)
 _SCHEDULER = "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler"
 _STRATEGIES = "megatron.core.dist_checkpointing.strategies"
 _STRATEGY = f"{_STRATEGIES}.fully_parallel:FullyParallelSaveStrategyWrapper"
 _WRITER = "torch.distributed.checkpoint.filesystem:FileSystemWriter"
+SAMPLER: Final = "megatron.training.datasets.data_samplers:MegatronPretrainingSampler"
 VALIDATE: Final = "megatron.training.arguments:validate_args(args)"
 
 STEPS: Final = Feature(
@@ -89,9 +86,11 @@ STEPS: Final = Feature(
 MEGATRON_LM: Final = Feature(
     "following Megatron-LM's loop",
     # A script enters Megatron here, and the hooks must be around its functions by then.
-    permanent=dict.fromkeys(
-        ("pretrain", "megatron.training.arguments:parse_and_validate_args?"), Call.__call__
-    ),
+    permanent={
+        "pretrain": enter_loop,
+        "megatron.training.arguments:parse_and_validate_args?": Call.__call__,
+    },
+    set_up=watch_for_copies,
     hooks={
         MegatronLoop: {
             "setup_model_and_optimizer": MegatronLoop.set_up,
@@ -112,8 +111,7 @@ MEGATRON_LM: Final = Feature(
             "train": MegatronLoads.train,
         },
         FinishedData: {
-            f"{sampler}.__init__(total_samples, consumed_samples)?": FinishedData.create_sampler
-            for sampler in _SAMPLERS
+            f"{SAMPLER}.__init__(total_samples, consumed_samples)?": FinishedData.create_sampler
         },
         LoggerHooks: {
             "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import library, origins
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -90,15 +90,13 @@ class MegatronLoads:
         return call()
 
     def load(self, call: Call) -> Any:
-        from megatron.training import checkpointing, training
-
         if self._restore is None:
             with self._guard():
                 return self._load(call)
         # A script's wrapper may call the function by its other name, and must still run.
-        inner, outer = checkpointing.load_checkpoint, training.load_checkpoint
-        are_alike = getattr(inner, "__wrapped__", inner) is getattr(outer, "__wrapped__", outer)
-        is_wrapper = not are_alike and inner in origins.callees(outer)
+        is_wrapper = hooks.leads_to(
+            call.function, "megatron.training.checkpointing:load_checkpoint"
+        )
         return call() if is_wrapper else self.load_directly(call)
 
     def load_directly(self, call: Call) -> Any:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from torch import Tensor
 
-from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter import copies, hooks, library
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import warn_of_checkpoint
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
@@ -299,7 +299,8 @@ def _is_megatrons(exit: SystemExit) -> bool:
     """Return whether Megatron's `train` itself has exited, as at a change of the batch size."""
     *_, (frame, _) = traceback.walk_tb(exit.__traceback__)
     module = str(frame.f_globals.get("__name__"))
-    is_train = module.startswith("megatron.") and frame.f_code.co_name == "train"
+    is_loop = module.startswith("megatron.") or copies.is_loops(frame.f_globals)
+    is_train = is_loop and frame.f_code.co_name == "train"
     # everstep repeats an exit of Megatron's that a failure has interrupted.
     return is_train or module.startswith("everstep.")
 
@@ -308,14 +309,12 @@ class MegatronLoop(TrainingLoop):
     """The hooks into Megatron-LM's training loop in this process."""
 
     def __init__(self, listener: Listener, job_started: float) -> None:
-        from megatron.training import training
-
         super().__init__(listener, job_started)
-        self._training, self._consumed = training, 0
+        self._consumed = 0
         self._step_flops: float | None = None
 
     def save(self) -> None:
-        save, state = self._training.save_checkpoint_and_time, self._state
+        save, state = Name.parse("save_checkpoint_and_time").in_use(), self._state
         known = self._train_arguments | {
             "iteration": state.iteration,
             "num_floating_point_operations_so_far": state.flops,
@@ -343,8 +342,8 @@ class MegatronLoop(TrainingLoop):
 
     def keep_time_limit(self, call: Call) -> Any:
         # A restart does not reset the job's time limit.
-        started = min(self._training._TRAIN_START_TIME, self._job_started)
-        self._training._TRAIN_START_TIME = started
+        for loop in copies.modules_with("_TRAIN_START_TIME"):
+            loop._TRAIN_START_TIME = min(loop._TRAIN_START_TIME, self._job_started)
         return call()
 
     def _begin(self, step: int) -> None:

@@ -8,21 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import FunctionType
-from typing import Final
 
-from everstep.trainer.megatron_loop.adapter import library, origins
+from everstep.trainer.megatron_loop.adapter import copies, library, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
-
-_CALLS: Final = {
-    "pretrain": ("setup_model_and_optimizer", "train"),
-    "train": ("train_step", "training_log", "checkpoint_and_decide_exit"),
-}
-"""The functions that drive the training, with the hooked functions that each must call."""
 
 
 def why_not_followed() -> str:
     """Return why the loop that is now in Megatron's place cannot run the hooks, or ""."""
-    for caller, needed in _CALLS.items():
+    copies.find_train()
+    for caller, needed in copies.CALLS.items():
         if not Name.parse(caller).missing() and (unused := _unused(caller, needed)):
             return (
                 f"the script's {caller} does not call Megatron's {' or '.join(unused)}; wrap "
@@ -33,13 +27,12 @@ def why_not_followed() -> str:
 
 def _unused(caller: str, needed: tuple[str, ...]) -> list[str]:
     """Return those `needed` functions that neither `caller` nor one that it wraps refers to."""
-    unseen = {name: _assigned(name) for name in needed if not Name.parse(name).missing()}
+    unseen = {it: Name.parse(it).in_use() for it in needed if not Name.parse(it).missing()}
     # The search is shallow, so it begins again where the script's wrappers end.
-    starts, loop = [_assigned(caller)], library.current().LOOP
+    starts = [Name.parse(caller).in_use()]
     for start in starts:
         for callee in origins.callees(start):
-            is_loops = type(callee) is FunctionType and callee.__globals__.get("__name__") == loop
-            found = callee.__name__ if is_loops else ""
+            found = _name_in_loop(callee)
             unseen = {name: it for name, it in unseen.items() if it is not callee and name != found}
             if not unseen:
                 return []
@@ -48,8 +41,13 @@ def _unused(caller: str, needed: tuple[str, ...]) -> list[str]:
     return [*unseen]
 
 
-def _assigned(name: str) -> object:
-    return getattr(*Name.parse(name).place())
+def _name_in_loop(function: object) -> str:
+    """Return the name of a function that the loop or its copy defines and that is hooked, or ""."""
+    if type(function) is not FunctionType:
+        return ""
+    name, home = function.__name__, function.__globals__
+    is_copied = copies.is_loops(home) and any(vars(it) is home for it in copies.modules_with(name))
+    return name if is_copied or home.get("__name__") == library.current().LOOP else ""
 
 
 class StepOrder:

@@ -17,14 +17,14 @@ class ScheduleLookup:
     """The hooks that turn the lookup of the schedule into an argument, where it is not one."""
 
     def __init__(self) -> None:
-        self._lookup = Name.parse("get_forward_backward_func").place()
+        self._lookup = Name.parse("get_forward_backward_func")
         self._is_added = False
         self._schedule: Callable[..., Any] | None = None
 
     def add_argument(self, call: Call) -> Any:
         self._is_added = "forward_backward_func" not in call.arguments
         if self._is_added:
-            call.arguments["forward_backward_func"] = getattr(*self._lookup)()
+            call.arguments["forward_backward_func"] = self._lookup.in_use()()
         return call()
 
     def remove_argument(self, call: Call) -> Any:

@@ -7,6 +7,7 @@ rate schedule, no log line, no evaluation and no save.
 from __future__ import annotations
 
 import inspect
+import linecache
 import re
 from argparse import Namespace
 from collections.abc import Iterable
@@ -14,7 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.megatron_loop.adapter import copies, library
 from everstep.trainer.megatron_loop.adapter.given_flags import given_flags
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
@@ -57,6 +58,8 @@ def why_no_skips(args: Namespace) -> str:
 
 
 def _loop_source() -> str:
+    if copies.running and (train := copies.find_train()):
+        return "".join(linecache.getlines(train.__code__.co_filename))
     try:
         return inspect.getsource(import_module(library.current().LOOP))
     except OSError:
