@@ -11,7 +11,8 @@ from unittest.mock import patch
 import megatron.training  # noqa: F401  # Before the patches, so that ranks can preload it.
 import torch
 from megatron.core.tensor_parallel import all_to_all
-from megatron.core.transformer.moe import token_dispatcher
+from megatron.core.transformer import TransformerConfig
+from megatron.core.transformer.moe import paged_stash, token_dispatcher
 
 context = {}
 
@@ -49,6 +50,15 @@ def without_fused_experts(self, *, config, init=token_dispatcher._NCCLEPManager.
         init(self, config=config, **rest)
 
 
+def validate(config, plain=TransformerConfig.__post_init__):
+    """The paged stash asks for fused experts too."""
+    with patch.object(config, "use_transformer_engine_op_fuser", config.moe_paged_stash):
+        plain(config)
+
+
+TransformerConfig.__post_init__ = validate
+# The stash follows the schedule, but copies nothing, since its kernels need Triton.
+paged_stash.PagedStashManager.on_save_for_backward = lambda _, tensor: tensor
 token_dispatcher._NCCLEPManager.__init__ = without_fused_experts
 vars(token_dispatcher).update(
     ensure_nccl_ep_bootstrapped=bootstrap,

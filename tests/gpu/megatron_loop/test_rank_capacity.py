@@ -14,7 +14,8 @@ JOB = f"""{FLAGS} --train-iters 8 --use-distributed-optimizer --num-experts 4 --
 --expert-model-parallel-size 2 --moe-token-dispatcher-type flex
 --moe-flex-dispatcher-backend ncclep"""
 SCRIPT = {"script": HERE / "pretrain_with_nccl_ep.py", "transformer_engine": True}
-AMPLE, OVERFLOWS = (f"--moe-expert-rank-capacity-factor {factor}" for factor in (2, 0.1))
+AMPLE = "--moe-expert-rank-capacity-factor 2 --moe-paged-stash"
+OVERFLOWS = "--moe-expert-rank-capacity-factor 0.1"
 
 
 @pytest.mark.parametrize(
