@@ -121,7 +121,8 @@ def default_flags() -> dict[str, Any]:
     """Return the defaults of Megatron-LM's flags, whose parser is slow to build."""
     from megatron.training.arguments import add_megatron_arguments
 
-    return vars(add_megatron_arguments(ArgumentParser()).parse_args([]))
+    defaults: Namespace = add_megatron_arguments(ArgumentParser()).parse_args([])
+    return vars(defaults)
 
 
 def flags_of(config: Any) -> Namespace:
