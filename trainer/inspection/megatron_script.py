@@ -36,6 +36,7 @@ from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_
 from everstep.trainer.launch.megatron.command_form import variables_for_reading
 from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.megatron_loop.adapter import (
+    copies,
     features,
     hooks,
     installation,
@@ -211,6 +212,11 @@ def _flags(
     if grids.all and (why := MIMO.why_off()):
         raise NoHooks(f"{why}; use megatron-core 0.19 or newer for a MIMO model")
     notes += features.check()
+    if copies.running:
+        notes.append(
+            f"{vars(copies.running[-1]).get('__name__')} is a copy of Megatron's loop. If it saves "
+            "state in files of its own, snapshots need everstep.register_state (docs/forks.md)."
+        )
     args = of_language_model(args, grids)
     notes += delayed_scaling.checkpoint_warnings(args)
     train = _train(args, notes)

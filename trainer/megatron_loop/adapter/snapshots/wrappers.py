@@ -15,8 +15,8 @@ import linecache
 import os
 import re
 import sys
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from enum import IntEnum
@@ -125,6 +125,8 @@ class _Calls:
     depth: int = 0
     is_logging: bool = False
     """Whether this is within a script's function for logging, which may keep its own notes."""
+    depends_on_state: bool = False
+    """Whether state may decide if this runs, so that even an empty file could record it."""
 
     def call(
         self, function: Any, given: list[_Value], named: dict[str, _Value], rest: _Value | None
@@ -164,7 +166,7 @@ class _Calls:
 
     def use_files(self, values: Iterable[_Value]) -> _Value:
         """Let a save mark, copy or delete checkpoints. Whatever a load reads may be state."""
-        _require(not self.is_load and _made_of(values) is _PLAIN)
+        _require(not (self.is_load or self.depends_on_state) and _made_of(values) is _PLAIN)
         return _PLAIN
 
     def original(self, name: str) -> ast.AST | None:
@@ -265,11 +267,19 @@ class _Body:
                 # This may change an object in place, whatever the variable that holds it.
                 _require(not self._value(value).kind)
                 self._assign(target, _PLAIN)
+            case ast.Delete(targets):
+                for target in targets:
+                    self._assign(target, _PLAIN)
+            case ast.If(test, body, otherwise):
+                with self._depending_on(test):
+                    self._values(body + otherwise)
             case ast.For(target, items) | ast.comprehension(target, items):
                 self._assign(target, _made_of([self._value(items)]))
-                return self._repeat(node)
-            case ast.While():
-                self._repeat(node)
+                with self._depending_on(items):
+                    return self._repeat(node)
+            case ast.While(test):
+                with self._depending_on(test):
+                    self._repeat(node)
             case ast.withitem(context, variable):
                 entered = self._value(context)
                 _require(isinstance(context, ast.Call) or not entered.kind)
@@ -291,6 +301,14 @@ class _Body:
                 return _made_of(self._values(ast.iter_child_nodes(node)))
         return _PLAIN
 
+    @contextmanager
+    def _depending_on(self, condition: ast.expr) -> Iterator[None]:
+        outer = self._calls
+        if self._value(condition).kind is _Kind.STATE:
+            self._calls = replace(outer, depends_on_state=True)
+        yield
+        self._calls = outer
+
     def _repeat(self, loop: ast.AST) -> _Value:
         """Go through a loop until no variable gets worse."""
         while True:
@@ -302,7 +320,10 @@ class _Body:
     def _assign(self, target: ast.expr, value: _Value) -> None:
         match target:
             case ast.Name(name) if self._is_local(name):
-                self._variables[name] = _either(value, self._variables.get(name, value))
+                before = self._variables.get(name, value)
+                if self._calls.is_load and before.kind and not value.kind:
+                    value = _STATE  # A snapshot's load would not replace the result in this way.
+                self._variables[name] = _either(value, before)
             case ast.Tuple(parts) | ast.List(parts):
                 for part in parts:
                     self._assign(part, _Value(value.kind))
@@ -310,6 +331,10 @@ class _Body:
                 self._assign(part, value)
             case _:
                 key = self._value(target.slice) if isinstance(target, ast.Subscript) else _PLAIN
+                if isinstance(target, ast.Attribute | ast.Subscript):
+                    # The flags and Megatron's arguments go into the checkpoint.
+                    owner = self._value(target.value)
+                    _require(owner.kind is not _Kind.MEGATRONS and owner.known is not _FLAGS.known)
                 # Even a constant that a load sets can be state, such as "has resumed".
                 is_seen = self._calls.is_load and not self._calls.is_logging
                 _require(not (value.kind or key.kind or is_seen))
