@@ -226,9 +226,16 @@ class Reruns:
         self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int
     ) -> None:
         spec, generation = self._assignment.spec, self._assignment.plan.generation
-        times = self._steps.step_began, spec.clock.now()
-        rest = sound_before, found.stops_ranks, self._steps.lacks_snapshot(step - 1)
-        self._link.send(Anomaly(generation, spec.member, step, number, kind, *found, *times, *rest))
+        anomaly = Anomaly(
+            *(generation, spec.member, step, number, kind, *found),
+            began_at=self._steps.step_began,
+            at=spec.clock.now(),
+            sound_before=sound_before,
+            has_stopped=found.stops_ranks,
+            is_between_snapshots=self._steps.lacks_snapshot(step - 1),
+        )
+        self._link.send(anomaly)
+*times, *rest))
 
 
 def _listed(ranks: dict[int, Member]) -> str:
