@@ -235,7 +235,6 @@ class Reruns:
             is_between_snapshots=self._steps.lacks_snapshot(step - 1),
         )
         self._link.send(anomaly)
-*times, *rest))
 
 
 def _listed(ranks: dict[int, Member]) -> str:
