@@ -2,7 +2,7 @@
 
 A pipeline with `m` microbatches takes `m + (stages - 1) / chunks`, multiplied by the relative time
 of a microbatch. A guest adds the time of its transfers (`elastic.planning.megatron.guest_costs`).
-Recomputation makes each microbatch slower, but leaves room for groups that need fewer dummies.
+Recomputation makes each microbatch slower, but frees memory for groups that need fewer dummies.
 """
 
 from __future__ import annotations

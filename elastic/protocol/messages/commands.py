@@ -123,7 +123,7 @@ class SnapshotRequested(msgspec.Struct, frozen=True, tag="SnapshotRequested", ar
 
     generation: int
     is_urgent: bool = False
-    """Whether the ranks are about to be stopped, and so commit each step before they go on."""
+    """Whether the ranks are about to be stopped, and so commit each step before the next."""
 
 
 class Finalize(msgspec.Struct, frozen=True, tag="Seal", array_like=True):

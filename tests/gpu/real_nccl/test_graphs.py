@@ -94,5 +94,5 @@ def rank_that_is_capturing_asks_for_a_new_process(job):
         rank_that_is_capturing_asks_for_a_new_process,
     ],
 )
-def test_graphs(scenario):
+def test_communicators_are_kept_or_freed_despite_cuda_graphs(scenario):
     play(scenario)

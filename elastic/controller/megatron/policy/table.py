@@ -311,7 +311,7 @@ TABLE: Final = (
     ),
     Row(
         "Such an error came back, and each plan had other microbatch groups than the script's.",
-        "Ban these groups, and with them the recomputation that made room for them.",
+        "Ban these groups, and with them the recomputation that freed memory for them.",
         _ban_failing_groups,
     ),
     Row(
