@@ -30,7 +30,7 @@ spec:
               securityContext: {runAsNonRoot: true, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
               containers:
                 - name: node
-                  image: everstep:0.5.0-cuda # Use your own image. See docs/kubernetes.md
+                  image: everstep:0.6.0-cuda # Use your own image. See docs/kubernetes.md
                   command:
                     - everstep
                     - agent

@@ -19,8 +19,8 @@ kind: JobSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -54,8 +54,8 @@ spec:
           template:
             metadata:
               labels:
-                helm.sh/chart: everstep-0.5.0
-                app.kubernetes.io/version: "0.5.0"
+                helm.sh/chart: everstep-0.6.0
+                app.kubernetes.io/version: "0.6.0"
                 app.kubernetes.io/managed-by: Helm
                 app.kubernetes.io/name: everstep
                 app.kubernetes.io/instance: run1
@@ -108,7 +108,7 @@ spec:
                             app.kubernetes.io/component: agent
               containers:
                 - name: agent
-                  image: everstep:0.5.0
+                  image: everstep:0.6.0
                   imagePullPolicy: IfNotPresent
                   command: [everstep, agent, /etc/everstep/job.yaml]
                   args:
@@ -187,8 +187,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -205,8 +205,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -239,7 +239,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.5.0
+          image: everstep:0.6.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -303,8 +303,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -324,8 +324,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -345,8 +345,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -402,8 +402,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-failures
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -418,8 +418,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-fleet
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -434,8 +434,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-job
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -450,8 +450,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-snapshots
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -466,8 +466,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -493,8 +493,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -514,8 +514,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -527,8 +527,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -540,8 +540,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -564,7 +564,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.5.0
+      image: everstep:0.6.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}

@@ -21,8 +21,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -42,8 +42,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -62,8 +62,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -179,8 +179,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -197,8 +197,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -297,8 +297,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -318,8 +318,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -339,8 +339,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -359,8 +359,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -380,8 +380,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -399,8 +399,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -421,8 +421,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -441,8 +441,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -530,8 +530,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -568,8 +568,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -595,8 +595,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -610,8 +610,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -625,8 +625,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -638,8 +638,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -651,8 +651,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -710,8 +710,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -723,8 +723,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -737,8 +737,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -753,8 +753,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-c76ec90a
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -783,8 +783,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.5.0
-        helm.sh/chart: everstep-0.5.0
+        app.kubernetes.io/version: 0.6.0
+        helm.sh/chart: everstep-0.6.0
     spec:
       automountServiceAccountToken: true
       containers:

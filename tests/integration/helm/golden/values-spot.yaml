@@ -20,8 +20,8 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -49,8 +49,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -95,7 +95,7 @@ spec:
                   app.kubernetes.io/component: agent
       containers:
         - name: agent
-          image: everstep:0.5.0
+          image: everstep:0.6.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -167,8 +167,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -185,8 +185,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -219,7 +219,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.5.0
+          image: everstep:0.6.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -283,8 +283,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -304,8 +304,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -325,8 +325,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -345,8 +345,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -366,8 +366,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -385,8 +385,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -407,8 +407,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -427,8 +427,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.5.0
-        app.kubernetes.io/version: "0.5.0"
+        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: "0.6.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -516,8 +516,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -571,8 +571,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -599,8 +599,8 @@ metadata:
   # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -613,8 +613,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -628,8 +628,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -643,8 +643,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -658,8 +658,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -678,8 +678,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -691,8 +691,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -704,8 +704,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.5.0
-    app.kubernetes.io/version: "0.5.0"
+    helm.sh/chart: everstep-0.6.0
+    app.kubernetes.io/version: "0.6.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -728,7 +728,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.5.0
+      image: everstep:0.6.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
