@@ -39,7 +39,9 @@ nav:
       - Introduction: index.md
       - quickstart.md
       - torchrun.md
+      - failures.md
       - verify.md
+      - configuration.md
       - forks.md
       - launchers.md
       - workloads.md
@@ -62,17 +64,17 @@ nav:
       - updates.md
       - scaling.md
       - resume.md
+      - data.md
       - hugging-face.md
   - Diagnose a problem:
       - troubleshooting.md
       - runbook.md
       - bad-nodes.md
   - How recovery works:
-      - fault-tolerance.md
-      - failure-policy.md
+      - snapshots.md
       - in-place.md
+      - fewer-replicas.md
       - reduced-tp.md
-      - parallelism.md
       - hardware.md
       - architecture.md
   - Reference:
@@ -91,14 +93,18 @@ nav:
       - contributing.md
       - development.md
       - changelog.md
-  - everstep's own loop:
-      - loops.md
-      - job-files.md
-      - models.md
-      - data.md
-      - stages.md
-      - user-code.md
-      - Megatron-LM and torchtitan names: megatron-names.md
+  - The frozen loop:
+      - own-loop/index.md
+      - own-loop/job-files.md
+      - own-loop/models.md
+      - own-loop/data.md
+      - own-loop/parallelism.md
+      - own-loop/stages.md
+      - own-loop/user-code.md
+      - own-loop/checkpoints.md
+      - own-loop/failures.md
+      - own-loop/operations.md
+      - own-loop/megatron-names.md
       - example-job_file.md
       - example-custom_model.md
       - example-custom_training.md

@@ -54,7 +54,8 @@ def on_page_markdown(markdown: str, page: Page, files: Files, **_: Any) -> str:
         relative, mark, anchor = found["target"].partition("#")
         path = (source.parent / relative).resolve()
         if name := in_site.get(path) or in_site.get(path / "README.md"):
-            return f"{found['label']}({name}{mark}{anchor})"
+            target = os.path.relpath(name, Path(page.file.src_uri).parent)
+            return f"{found['label']}({target}{mark}{anchor})"
         if not path.exists():
             log.warning("%s links to %s, which does not exist.", source, relative)
         address = f"{home}/blob/main/{os.path.relpath(path, ROOT)}"

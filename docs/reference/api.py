@@ -9,8 +9,8 @@ INTRODUCTION = """
 # Python API
 
 `everstep.register_state` protects a script's own state on Megatron's loop.
-`everstep.train` trains your own model, data set and loss on [everstep's loop](loops.md).
-[Your own data set, loss and callbacks](user-code.md) is the guide, and
+`everstep.train` trains your own model, data set and loss on [everstep's loop](own-loop/index.md).
+[Your own data set, loss and callbacks](own-loop/user-code.md) is the guide, and
 [examples/custom_training](../examples/custom_training/) is a complete script.
 """
 

@@ -1,20 +1,18 @@
-"""The page of the failure policy, from the controller's table."""
+"""The part of failures.md on the failure policy, from the controller's table."""
 
 from docs.reference.text import blocks, table
 from everstep.elastic.controller.megatron.policy.history import FEW_STEPS, MEMORY_STEPS
 from everstep.elastic.controller.megatron.policy.table import FRESH_LOOK, GROWTH, TABLE
 
 INTRODUCTION = f"""
-# When failures repeat
+## When a failure repeats
 
-A job on Megatron's loop recovers from a single failure at once. If the failure comes back, it
+A job recovers from a single failure at once. If the failure comes back, it
 changes something, then waits, and halts last. Errors of storage and the network get 30 minutes
 (`checkpoint.timeout_seconds`), and any error gets at least the restarts that you allow with
 `--max-restarts`. Unlike torchrun's, that number applies anew to each error. Without it, a plain bug
 in your script ends the job after two attempts, plus one for each suspect that it tries to do
-without. everstep's own loop has [simpler rules](troubleshooting.md#an-error-repeats).
-
-## What follows a failure
+without.
 
 Once all ranks have stopped, the controller finds the first real error, without the aborts and lost
 connections that it caused, and journals it as `attempt_failed`. Errors that differ only in numbers
@@ -43,7 +41,7 @@ At the [level `restarts`](forks.md), no steps are known. There, three exits in a
 repeated error, unless the command ran for `health.progress_initial_seconds` in between. As it may
 have advanced, an outage gets `health.max_fruitless_recoveries` attempts besides its 30 minutes.
 
-## Bans
+### Bans
 
 `everstep status` lists what the job does without, with the reason and the remedy. So do the
 journal's `bans` event and the metric `everstep_bans`. Attempts and bans survive a change of the
@@ -57,40 +55,19 @@ the bans of the table above, except those of GPUs and of recovery in place.
 comes back without the suspect. |
 | GPUs that had too many [transient errors](numerics.md) | `rerun.transient_window_seconds` after \
 the last one |
-| [Quarantined](multi-node.md#quarantine) GPUs and [stragglers](hardware.md) | As those pages say |
+| [Quarantined](failures.md#bans) GPUs and [stragglers](hardware.md) | As those pages say |
 | Reduced TP, after a guest failed in its first step or ran out of memory | A day |
 | Snapshots that do not fit into host memory | Until a later recovery has enough memory |
-| A kind of recovery that [failed its check](forks.md#how-a-recovery-is-checked), or guests that \
-the script rules out | Until the next start, because time does not change the script |
+| A kind of recovery that [failed its check](failures.md#how-a-recovery-is-checked), or guests \
+that the script rules out | Until the next start, because time does not change the script |
 
 A ban is a suspicion, so it records no [bad node](bad-nodes.md), and a job that cannot train without
 banned GPUs uses them. `EverstepSuspectGpusTrain` then names them. If they are suspected of wrong
 results, the job also runs no guests meanwhile, so that Megatron checks and reruns their every step.
-
-## When a job ends although torchrun would restart it
-
-| Ending | Why |
-| --- | --- |
-| Too few GPUs are left for `cluster.return_timeout_seconds`, or workers are not ready at the \
-start. Both take 10 minutes by default. | torchrun's rendezvous waits as long for a missing node, \
-and a requeue can get other nodes. A GPU counts as missing only if it is gone, has a fatal error \
-or is proven to compute wrongly. |
-| Your [policy for NaNs and spikes](numerics.md) says to halt, or `rerun.max_rollbacks` is used \
-up. | The reruns have shown that a restart would repeat the result, or train on corrupt weights. \
-Without a policy, a NaN gets `--max-restarts` like any error. |
-| The run has saved, but no checkpoint or snapshot can be loaded. | Starting from the initial \
-weights would overwrite the run. A job without `--save` does start over if `--max-restarts` \
-allows. |
-| `--save` cannot be listed, or the last step cannot be saved, for 30 minutes. | The job has \
-retried all that time, far more often than restarts would. |
-| The job's own etcd, or all nodes with a controller, are lost. | A [second etcd](multi-node.md) \
-could split the job in two. torchrun also ends with the host of its rendezvous. |
-| everstep's controller or agent [keeps failing](multi-node.md#errors-in-everstep-itself), and no \
-rank trains. | The job would otherwise hold its GPUs for ever. |
 """
 
 
-def page() -> str:
-    """The Markdown of failure-policy.md."""
+def part() -> str:
+    """The part's Markdown."""
     rows = ((row.when, row.then) for row in TABLE)
     return blocks(INTRODUCTION, table(["What happened", "What the job does"], rows), REST)

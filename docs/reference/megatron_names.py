@@ -8,8 +8,7 @@ from everstep.trainer.script.own_loop.arguments import TABLE
 SETTINGS = """
 # Megatron-LM and torchtitan names
 
-This page applies to [everstep's loop](loops.md). On Megatron's loop, Megatron-LM reads its own
-flags.
+This page translates their flags and settings for [the frozen loop](own-loop/index.md).
 
 ## Names in a job file
 
@@ -27,7 +26,8 @@ Some values have a different meaning in everstep:
 - `train.tensorboard` and `train.wandb` are true or false. The logs go to the run directory.
 - `train.use_distributed_optimizer` is ZeRO-1. everstep's loop has no FSDP.
 - `parallel.replicas` includes the context-parallel ranks, and `parallel.expert` includes the
-  tensor-parallel ranks of the experts. See [Parallelism, memory and precision](parallelism.md).
+  tensor-parallel ranks of the experts. See
+  [Parallelism, memory and precision](own-loop/parallelism.md).
 """
 ALIASED = """
 ## Aliases

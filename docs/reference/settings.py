@@ -7,13 +7,15 @@ from everstep.trainer.config.scopes import Kind
 INTRODUCTION = """
 # Settings
 
-Settings are grouped by the [training loop](loops.md) that uses them. If you run a Megatron script,
+Settings are grouped by the [training loop](own-loop/index.md) that uses them.
+If you run a Megatron script,
 you need only those for [Megatron's loop](#only-on-megatrons-loop) and for
 [both loops](#on-both-loops), which `everstep config --loop megatron` also prints. Your script's
 flags decide the rest.
 
 Give a setting on the command line, as in `--set cluster.spare_devices=8`, or in a
-[job file](job-files.md), where that is the key `spare_devices` in the section `cluster`. Some
+[job file](own-loop/job-files.md), where that is the key `spare_devices` in the section `cluster`.
+Some
 settings have an alias, which is accepted wherever their name is. A name such as
 `train.stages[].path` is a key in each entry of a list.
 """
@@ -39,8 +41,9 @@ value that contradicts it.
 ## Only on everstep's loop
 
 Megatron's loop rejects these settings, except where noted. Unless you pass `--loop megatron`,
-`--set` with one of them [selects everstep's loop](loops.md#how-the-default-loop-is-chosen).
-[Megatron-LM and torchtitan names](megatron-names.md) translates the names that differ.
+`--set` with one of them
+[selects everstep's loop](own-loop/index.md#how-the-default-loop-is-chosen).
+[Megatron-LM and torchtitan names](own-loop/megatron-names.md) translates the names that differ.
 """,
     Kind.RECORDED: """
 ## Filled in by `everstep megatron`

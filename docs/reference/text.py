@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+import posixpath
 import re
 import textwrap
 from collections.abc import Iterable, Sequence
@@ -20,13 +21,23 @@ def blocks(*parts: str) -> str:
 def prose(text: str) -> str:
     """A docstring as Markdown: code spans stay, markup is escaped, and named pages become links."""
     paragraphs = (" ".join(each.split()) for each in text.replace("``", "`").split("\n\n"))
-    return re.sub(r"`[^`]*`|docs/([\w-]+\.md)|[*<\[]", _as_markdown, blocks(*paragraphs))
+    return re.sub(r"`[^`]*`|docs/([\w/-]+\.md)|[*<\[]", _as_markdown, blocks(*paragraphs))
 
 
 def _as_markdown(found: re.Match[str]) -> str:
     if page := found[1]:
         return f"[{page}]({page})" if (DOCS / page).exists() else found[0]
     return {"*": r"\*", "<": "&lt;", "[": r"\["}.get(found[0], found[0])
+
+
+def linked_from(page: str, markdown: str) -> str:
+    """Rewrite links that are relative to docs/, so that they work in docs/`page`."""
+    folder = (DOCS / page).parent
+    return re.sub(
+        r"(?<=\]\()[\w./-]+(?=[#)])",
+        lambda target: posixpath.relpath(DOCS / target[0], folder),
+        markdown,
+    )
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -67,8 +67,8 @@ class HealthConfig(Settings):
     graph capture, but a collective still ends at its own timeout (docs/hardware.md)."""
     data_timeout_seconds: Seconds = 600.0
     """Seconds that a worker may wait for the samples of a step. After that, the read counts as an
-    exception of the data set (docs/user-code.md). While a worker waits, `everstep status` shows
-    `waiting_for_data`.
+    exception of the data set (docs/own-loop/user-code.md). While a worker waits, `everstep status`
+    shows `waiting_for_data`.
 
     If other ranks time out first, in a gloo collective or while they rebuild their process groups,
     the wait costs one recovery but no worker. A read that raises OSError is retried for two thirds
@@ -120,14 +120,14 @@ class HealthConfig(Settings):
     adds to the time that the ranks get to pause for a planned restart."""
     max_restarts: int = Field(default=0, ge=0, le=1_000_000)
     """Number of restarts that any error gets before it may halt the job, which `--max-restarts`
-    sets. Many errors get more (docs/failure-policy.md)."""
+    sets. Many errors get more (docs/failures.md)."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
     """Number of recoveries that a job may have after its start. One more halts it. On everstep's
     loop, planned reconfigurations count too."""
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
     """Number of consecutive recoveries that may pass without completing (committing) a training
     step. One more halts the job, because the failure would most likely repeat. Megatron's loop
-    first waits out errors of storage and the network (docs/failure-policy.md)."""
+    first waits out errors of storage and the network (docs/failures.md)."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
     quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,

@@ -14,7 +14,7 @@ class AnomalyKind(StrEnum):
     NAN and INF are non-finite values. SPIKE is a loss spike, and GRAD_NORM an unusual gradient
     norm. GRAD_SUM means that replicas have different reduced gradients, and WEIGHTS that they have
     different parameters or optimizer moments. USER_CODE means that a data set, a loss function or a
-    callback failed (docs/user-code.md).
+    callback failed (docs/own-loop/user-code.md).
     """
 
     NAN = "nan"

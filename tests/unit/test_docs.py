@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from docs.reference.pages import PAGES, generate
+from docs.reference.pages import PAGES, PARTS, generate
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = [
     *sorted(ROOT.glob("*.md")),
     ROOT / "tests/emulator/README.md",
     ROOT / "tests/stub_gpus/README.md",
-    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
     *sorted(ROOT.glob("examples/**/README.md")),
 ]
 REWRITE = os.environ.get("EVERSTEP_REWRITE") == "1"
@@ -34,7 +34,7 @@ def test_picture_shows_the_rooms_and_imports_of_the_code() -> None:
     )
 
 
-@pytest.mark.parametrize("name", PAGES)
+@pytest.mark.parametrize("name", PAGES | PARTS)
 def test_a_generated_page_is_up_to_date(name: str) -> None:
     assert (ROOT / "docs" / name).read_text(encoding="utf-8") == generate(name), (
         f"docs/{name} is stale. Run `python -m docs.reference`."

@@ -48,7 +48,7 @@ class ModelConfig(Settings):
         | None
     ) = None
     """Function that defines the model, instead of the sizes and options in this section. It returns
-    a TransformerConfig and, if needed, a layer spec and sharding axes (docs/models.md)."""
+    a TransformerConfig and, if needed, a layer spec and sharding axes (docs/own-loop/models.md)."""
     hf: Text | None = None
     """Hub name, directory or config.json of a Hugging Face model, which supplies all model settings
     that you omit (docs/hugging-face.md). To load its weights too, set checkpoint.initial. Files in
@@ -126,7 +126,7 @@ class ModelConfig(Settings):
     kernels per use where Megatron takes one."""
     attention_dropout: float = Field(default=0.0, ge=0, le=0.99)
     """Dropout rate of the attention weights. Above 0, attention runs without a fused kernel, which
-    is several times slower (docs/models.md).
+    is several times slower (docs/own-loop/models.md).
 
     The attention scores of 512 queries are in memory at a time, which takes about 16 bytes x 512 x
     sequence length x local heads x microbatch size (0.5 GB for 8,192 positions and 8 heads)."""

@@ -1,7 +1,7 @@
 """The names that Megatron-LM and torchtitan have for everstep's settings.
 
 Unlike `trainer.config.aliases`, these names are not accepted, because many differ in section, unit
-or type. They serve the suggestions in error messages, and docs/megatron-names.md.
+or type. They serve the suggestions in error messages, and docs/own-loop/megatron-names.md.
 """
 
 OTHER_NAMES: dict[str, tuple[str, ...]] = {

@@ -273,9 +273,9 @@ class TrainConfig(Settings):
     skipped with latent attention and for microbatches of several samples."""
     stages: tuple[StageConfig, ...] = Field(default=(), max_length=1000)
     """Later training stages, in order, each with its own data, sequence length, batch size, rotary
-    base or learning-rate schedule (docs/stages.md). The step count and the optimizer state carry
-    over. The job's own settings are stage 0, and the entries of this list are stages 1, 2 and so
-    on."""
+    base or learning-rate schedule (docs/own-loop/stages.md). The step count and the optimizer state
+    carry over. The job's own settings are stage 0, and the entries of this list are stages 1, 2 and
+    so on."""
     valid_every: int | None = Field(default=None, ge=1, le=MOST_STEPS)
     """Number of steps between evaluations of the validation loss. The first and the last step are
     evaluated too. An evaluation uses the weights from the start of its step. If null, there is no
@@ -310,7 +310,7 @@ class TrainConfig(Settings):
     With false, these lengths count batches of train.global_batch_size."""
     revision: int = Field(default=2, ge=1, le=2)
     """Revision of everstep's training numerics. A resumed run keeps the revision that it began
-    with. docs/loops.md lists the differences."""
+    with. docs/own-loop/index.md lists the differences."""
     parameter_groups: tuple[ParameterGroup, ...] = ()
     """Groups of parameters with their own learning rates. A parameter belongs to the first group
     that matches it. In every training stage, the groups keep their ratio to the job's learning

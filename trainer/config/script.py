@@ -102,7 +102,7 @@ def _check_comment(text: str, start: int, comment: str) -> None:
 
 
 class ScriptConfig(Settings):
-    """The training script. `everstep megatron --dry-run` writes this section (docs/loops.md)."""
+    """The training script, as `everstep megatron --dry-run` writes it (docs/configuration.md)."""
 
     path: Text | None = None
     """The script's Python file or, with script.is_program, the program. The path must be the same
@@ -130,7 +130,7 @@ class ScriptConfig(Settings):
     fallback: bool = False
     """Let a job for Megatron's loop fall back to everstep's loop when only everstep's loop can run
     it, such as on CPUs. A dry run without `--loop` turns this on, and it applies only in a job file
-    (docs/loops.md)."""
+    (docs/own-loop/index.md)."""
     calls_pretrain: bool | None = None
     """On everstep's loop, whether the script calls Megatron's `pretrain` instead of
     `everstep.train`. `everstep megatron` sets this. If it is null, as in job files of 0.3.0, a

@@ -1,4 +1,4 @@
-"""Chooses the training loop for a script whose command does not name one (docs/loops.md).
+"""Chooses the training loop for a script whose command does not name one (docs/own-loop/index.md).
 
 Megatron's loop is the default. A run that has begun stays on its loop. A command that only
 everstep's loop can run gets everstep's loop.

@@ -53,8 +53,7 @@ def train(
 
     `config` is a dict with the sections of a job file (docs/settings.md).
 
-    ``model()`` is a model provider (docs/models.md). Omit it if `config` defines the model, for
-    example with ``model.hf``.
+    ``model()`` is a model provider (docs/own-loop/models.md). Omit it if `config` defines the model, for example with ``model.hf``.
 
     ``data()`` and ``valid()`` return the training and validation data sets, which need ``__len__``
     and ``__getitem__``. Steps take the samples in order, and start over at the end of the data set.
@@ -79,9 +78,9 @@ def train(
     step is repeated. The callback's printed output appears in the job's output.
 
     If one of these functions raises an exception, and raises again on another worker, the job saves
-    a checkpoint and halts with the traceback (docs/user-code.md). If the callback fails on only one
-    worker in three consecutive steps, and the job has a second replica, that worker is replaced. An
-    exception in the callback after the last step only causes a warning.
+    a checkpoint and halts with the traceback (docs/own-loop/user-code.md). If the callback fails on
+    only one worker in three consecutive steps, and the job has a second replica, that worker is
+    replaced. An exception in the callback after the last step only causes a warning.
     """
     if RUNNING not in os.environ:
         raise SystemExit(

@@ -38,7 +38,7 @@ NOT_RUN = {
     r"everstep rollback": "needs a run on Megatron's loop: tests/gpu/megatron_loop",
     r"everstep health": "depends on the devices of the host",
 }
-WHOLE = ("README.md", "faults.md", "monitoring.md", "multi-node.md", "resume.md")
+WHOLE = ("README.md", "checkpoints.md", "faults.md", "monitoring.md", "multi-node.md", "resume.md")
 """All blocks of these pages are checked, and not only the first."""
 
 
@@ -56,7 +56,7 @@ def commands_of(page):
 
 
 def cases(is_run):
-    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]:
+    for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]:
         for line in commands_of(page):
             if is_run == any(re.match(pattern, line) for pattern in NOT_RUN):
                 continue
@@ -86,7 +86,7 @@ def prepared(tmp_path_factory):
     job = folder / "job.yaml"
     job.write_text(job.read_text().replace("steps: 200", "steps: 2"))
     model_metadata(load(job))
-    commands = commands_of(ROOT / "docs/job-files.md")
+    commands = commands_of(ROOT / "docs/own-loop/job-files.md")
     shell(next(each for each in commands if "everstep run" in each), folder)
     shutil.copytree(folder / "runs/mine", folder / "runs/other")
     (folder / "faults.yaml").write_text(
@@ -128,7 +128,7 @@ def test_a_command_that_cannot_run_here_has_valid_options(page, line):
 
 
 def test_the_job_of_init_fits_the_nodes_of_the_torchrun_page():
-    commands = commands_of(ROOT / "docs/multi-node.md")
+    commands = commands_of(ROOT / "docs/own-loop/operations.md")
     (command,) = (each for each in commands if "-m everstep job.yaml" in each)
     line = parse(shlex.split(command)[1:], {})
     options, (module, config, *words) = line["options"], line["script"]

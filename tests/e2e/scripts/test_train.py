@@ -88,4 +88,4 @@ def test_outside_of_a_job_it_names_the_command():
 
 
 def test_the_page_has_the_example():
-    assert EXAMPLE.read_text() in Path("docs/user-code.md").read_text()
+    assert EXAMPLE.read_text() in Path("docs/own-loop/user-code.md").read_text()

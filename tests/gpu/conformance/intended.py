@@ -26,8 +26,8 @@ def own_files(it):
 
 def more_is_saved(it):
     """**Fewer steps are lost.** A recovery continues from memory, and a job that is stopped or
-    gives up [saves first](fault-tolerance.md#saving-when-a-job-ends), so it has one more checkpoint
-    and resumes from there."""
+    gives up [saves first](resume.md#saving-when-a-job-ends), so it has one more checkpoint and
+    resumes from there."""
     is_at_a_stop = it.number in it.saved_at_stops
     if it.kind == "checkpoint":
         iteration, has_retention = int(it.name[-7:]), re.search("retain|most-recent", it.flags)
@@ -60,8 +60,8 @@ def sigterm_stops_at_once(it):
 
 
 def substitutes(it):
-    """**A later checkpoint [replaces a lost one](fault-tolerance.md#which-checkpoints-are-kept)**,
-    if the job has continued from memory past an iteration whose save failed."""
+    """**A later checkpoint [replaces a lost one](resume.md#which-checkpoints-are-kept)**, if the
+    job has continued from memory past an iteration whose save failed."""
     if it.kind != "checkpoint":
         return it.kind == "substitutes"
     iteration, named = int(it.name[-7:]), it.all_ours.get(("substitutes", ""), {})
@@ -82,7 +82,7 @@ def exit_code_18(it):
 
 def exit_codes_of_failures(it):
     """**A job that fails exits with 2 if it cannot start, or else with 3**, where torchrun exits
-    with 1. It [may try more often](failure-policy.md) before that."""
+    with 1. It [may try more often](failures.md#when-a-failure-repeats) before that."""
     return it.kind == "exit code" and it.theirs == 1 and it.ours in (2, 3) and it.start.fails
 
 
@@ -124,8 +124,8 @@ def refusals(_):
 
 
 def more_starts(it):
-    """**The script starts more often.** It is [read](loops.md#how-everstep-reads-a-script) before
-    the job starts, and `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
+    """**The script starts more often.** It is [read](torchrun.md#how-everstep-reads-a-script)
+    before the job starts, and `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
     return it.number > 1 and it.kind == "handler" and it.name.startswith("the preparation")
 
 
@@ -136,8 +136,8 @@ def full_checkpoints(_):
 
 
 def missing_switches(_):
-    """**A [forgotten switch](loops.md#how-the-default-loop-is-chosen) is set**, with a message,
-    where Megatron would stop and ask for it."""
+    """**A [forgotten switch](own-loop/index.md#how-the-default-loop-is-chosen) is set**, with a
+    message, where Megatron would stop and ask for it."""
 
 
 INTENDED = (

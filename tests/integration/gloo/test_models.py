@@ -228,7 +228,7 @@ def test_the_gradients_of_a_check_travel_once(cluster):
 
 
 def test_the_page_has_the_example_and_what_is_printed(tmp_path):
-    page = Path("docs/models.md").read_text()
+    page = Path("docs/own-loop/models.md").read_text()
     (block,) = re.findall(r"```python\n(def provider.*?)\n```", page, re.DOTALL)
     assert block in Path("examples/custom_model/my_model.py").read_text()
     result = check_command(tmp_path, FAMILIES["own_module"])

@@ -81,7 +81,7 @@ def definition_of(request: Request) -> Definition:
         meant = closest(name, [*known, *defaults])
         raise ModelRefused(
             f"model.megatron.{name}: {type(model.config).__name__} has no such field. "
-            + (f"Did you mean {meant}?" if meant else "See docs/models.md.")
+            + (f"Did you mean {meant}?" if meant else "See docs/own-loop/models.md.")
         )
     for name in sorted(filter(_DERIVED_FROM.fullmatch, options)):
         raise ModelRefused(

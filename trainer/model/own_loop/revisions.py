@@ -2,7 +2,7 @@
 
 A new run computes what Megatron would, or is rejected. Revision 1 differed from Megatron for some
 settings, and gave probability to the padding of the vocabulary. A run that started at revision 1
-keeps it. docs/loops.md lists the differences.
+keeps it. docs/own-loop/index.md lists the differences.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The one decision after a failed plan: change something, then wait, and halt last.
 
-The first row of `TABLE` that applies decides. docs/failure-policy.md is generated from it.
+The first row of `TABLE` that applies decides. docs/failures.md is generated from it.
 """
 
 from __future__ import annotations
