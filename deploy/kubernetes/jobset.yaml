@@ -27,7 +27,8 @@ spec:
               # Time to drain a node, or to save when all pods are terminated, as by Kueue.
               terminationGracePeriodSeconds: 150
               automountServiceAccountToken: false
-              securityContext: {runAsNonRoot: true, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
+              # Choose IDs that can write to the volume. fsGroup could change the group of all its files.
+              securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001}
               containers:
                 - name: node
                   image: everstep:0.6.0-cuda # Use your own image. See docs/kubernetes.md

@@ -60,6 +60,7 @@ from everstep.elastic.protocol.messages import (
     NewFault,
     NodeProgress,
     StepDone,
+    Stop,
     StoreMessage,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -140,6 +141,8 @@ class Agent:
         self._life: _Life | None = None
         self._backoff = Backoff()
         self._failures: Counter[tuple[DeviceId, FaultKind]] = Counter()
+        self.stop: Stop | None = None
+        """How the job has ended, if that is why `run` has returned."""
 
     def stats(self) -> AgentStats:
         """Return the agent's current statistics. Any thread may call this method."""
@@ -236,6 +239,7 @@ class Agent:
             # A failed device stays failed in the next life.
             hardware = life.machine.hardware
             if departure is not None:
+                self.stop = life.machine.stop
                 return departure
             _log.warning(
                 "The job continued without node %d, so its agent killed the node's workers. "

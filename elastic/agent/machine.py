@@ -178,7 +178,8 @@ class AgentMachine:
     hardware problems. `hardware` is the hardware's health as of this process's previous
     registration, and `failures` counts the failures in all registrations by device and kind.
 
-    The attribute `fault_has_fired` says whether an injected fault has fired on the node.
+    The attribute `fault_has_fired` says whether an injected fault has fired on the node, and `stop`
+    how the job has ended.
     """
 
     def __init__(
@@ -233,6 +234,7 @@ class AgentMachine:
         self._report_is_due = False
         self._lost_fork_servers = 0
         self.fault_has_fired = False
+        self.stop: Stop | None = None
 
     @property
     def record(self) -> AgentRecord:
@@ -453,6 +455,7 @@ class AgentMachine:
         return self._report_progress()
 
     def _stop(self, stop: Stop) -> list[Effect]:
+        self.stop = stop
         departure = Departure.SAVED if stop.outcome == "saved" else Departure.JOB_OVER
         # A job fails when everstep itself breaks, which leaves the leader no chance to save.
         return self._end(departure, saves=stop.outcome == "failed" and bool(self._snapshots))

@@ -112,6 +112,12 @@ def without_unfit(infos: Sequence[NodeInfo], nodes: int, needed: int | None) -> 
     return fit if _has_run(fit) and len(fit) >= max(needed or 0, nodes // 2 + 1) else infos
 
 
+def lacks_only_nodes(infos: Sequence[NodeInfo], absent: int) -> bool:
+    """Return whether a job that has run before is held up only by absent or unfit nodes."""
+    fit = [info for info in infos if not info.problem]
+    return _has_run(fit) and not any(_problems(fit)) and len(fit) < len(infos) + absent
+
+
 def _has_run(infos: Sequence[NodeInfo]) -> bool:
     """Return whether the job has saved a checkpoint.
 

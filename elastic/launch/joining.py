@@ -2,8 +2,8 @@
 
 The job file may change under a running job, as a ConfigMap does. The store therefore has the file
 that the job started with, for the processes that start later. A job whose processes were all ended
-leaves its keys behind. The next process deletes them if the job has saved and ended, or if it
-brings a new file, and the job then resumes from its checkpoints.
+leaves its keys behind. The next process deletes them if the job has saved or was interrupted, or if
+it brings a new file, and the job then resumes from its checkpoints.
 """
 
 from __future__ import annotations
@@ -40,28 +40,28 @@ async def started_file(store: Store, job: str, mine: bytes, notify: Notify) -> b
     """
     if await _has_other_file(store, job, mine):
         await _free_if_unused(store, job, mine)
-    if await _has_saved(store, job):
-        notify(f"Job {job} has saved and ended. It resumes once its old processes have left.")
+    if await _may_resume(store, job):
+        notify(f"Job {job} has ended early. It resumes once its old processes have left.")
     # The lock is checked second, because its holder deletes the job's outcome among the first keys.
-    while await _has_saved(store, job) or await store.get(launcher_key(job)):
+    while await _may_resume(store, job) or await store.get(launcher_key(job)):
         if not await _free_if_unused(store, job, mine):
             await asyncio.sleep(LOOK_SECONDS)
     return await store.get(file_key(job))
 
 
 async def until_resumed(store: Store, job: str) -> None:
-    """Wait until another process resumes the job after it has saved and ended."""
+    """Wait until another process resumes the job after it has ended."""
     found = await store.get_prefix(resumed_key(job))
     async for change in store.watch(resumed_key(job), after=found.revision):
         if change.value is not None:
             return
 
 
-async def _has_saved(store: Store, job: str) -> bool:
+async def _may_resume(store: Store, job: str) -> bool:
     key = key_of(job, Stop("", ""))
     stop = decode(job, key, value) if (value := await store.get(key)) else None
-    has_saved = isinstance(stop, Stop) and stop.outcome == "saved"
-    return has_saved and not await is_stopped_by_user(store, job)
+    is_unfinished = isinstance(stop, Stop) and stop.outcome in ("saved", "interrupted")
+    return is_unfinished and not await is_stopped_by_user(store, job)
 
 
 async def _has_other_file(store: Store, job: str, mine: bytes) -> bool:
@@ -80,7 +80,7 @@ async def _free_if_unused(store: Store, job: str, mine: bytes) -> bool:
         try:
             guard = Guard(lock, await store.create(lock, b"a resuming process", lease))
             # Another process may have done this meanwhile.
-            if await _has_saved(store, job) or await _has_other_file(store, job, mine):
+            if await _may_resume(store, job) or await _has_other_file(store, job, mine):
                 await empty_job(store, job, guard)
                 await store.put(resumed_key(job), uuid4().hex.encode(), guard=guard)
         finally:

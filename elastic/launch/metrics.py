@@ -28,33 +28,46 @@ from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.port import Store
 
 if TYPE_CHECKING:
+    from prometheus_client import Metric
+
     from everstep.elastic.metrics.job_metrics import JobMetrics
 
 CACHE_SECONDS = 600.0
 
 
-@contextmanager
-def waiting_page(config: MetricsConfig, why: str) -> Iterator[None]:
-    """Answer the probes of a controller that is alive, but not ready for the reason `why`."""
-    # The preflight checks report a missing package.
-    if not config.port or find_spec("prometheus_client") is None:
-        yield
-        return
-    from everstep.elastic.metrics.server import MetricsServer
+@dataclass(slots=True)
+class WaitingPage:
+    """The metrics and readiness of a controller that waits for its first agent, as `why` says."""
 
-    with closing(MetricsServer(config, config.port, _Waiting(why))):
-        yield
-
-
-@dataclass(frozen=True, slots=True)
-class _Waiting:
     why: str
+    problem: str = ""
+    """What keeps the agents from starting, if that is known."""
 
-    def collect(self) -> tuple[()]:
-        return ()
+    def collect(self) -> Iterator[Metric]:
+        """Yield the only series of a job that has not started."""
+        from everstep.elastic.metrics.series import gauges
+
+        text = (
+            "Served, as 1, by a controller until an agent has read the script. The label says "
+            "what keeps the agents from starting, if that is known."
+        )
+        yield gauges("waiting_for_agents", text, "problem", {self.problem: 1})
 
     def unready(self) -> str:
-        return self.why
+        """Return why the controller is not ready."""
+        return self.problem or self.why
+
+    @contextmanager
+    def served(self, config: MetricsConfig) -> Iterator[None]:
+        """Answer probes and scrapes until the end of the block."""
+        # The preflight checks report a missing package.
+        if not config.port or find_spec("prometheus_client") is None:
+            yield
+            return
+        from everstep.elastic.metrics.server import MetricsServer
+
+        with closing(MetricsServer(config, config.port, self)):
+            yield
 
 
 class ProcessMetrics:

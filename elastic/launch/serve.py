@@ -56,6 +56,7 @@ from everstep.elastic.protocol.keys import (
     decode,
     job_prefix,
     key_of,
+    refusal_key,
 )
 from everstep.elastic.protocol.messages import AgentRecord, Stop
 from everstep.elastic.run_files.journal import Listener
@@ -164,7 +165,7 @@ async def serve_agent(
     *,
     lingers: bool = False,
     kube_node: str = "",
-) -> Departure | EndedBySignal:
+) -> Stop | Departure | EndedBySignal:
     """Run the agent of `node`, whose address is `host`, until the job is over.
 
     The first signal makes the agent hand over its work and leave. A second signal stops it
@@ -175,13 +176,18 @@ async def serve_agent(
         reached(config, run.logs / "etcd.log", notify) as store,
         joined_agent(run, store, node, host, notify, kube_node) as (agent, metrics),
     ):
+        await store.delete(refusal_key(run.job, node))
+
+        async def take_part() -> Stop | Departure:
+            departure = await agent.run()
+            return agent.stop or departure
 
         async def leave() -> None:
             agent.drain()
             await asyncio.Future()  # The agent exits on its own once it has drained.
 
         return await _run_until_signal(
-            agent.run(), metrics, notify if lingers else None, leave, until_resumed(store, run.job)
+            take_part(), metrics, notify if lingers else None, leave, until_resumed(store, run.job)
         )
 
 

@@ -53,6 +53,7 @@ from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 
 AGENTS = "agents/"
+REFUSALS = "refusals/"
 _PATHS: Mapping[type[StoreMessage], str] = {
     Quiesce: "commands/quiesce",
     Adopt: "plan/{0.plan.generation}",
@@ -213,6 +214,11 @@ def life_key(job: str, node: int) -> str:
 def agent_key(job: str, node: int) -> str:
     """Return the store key of the registration record of a node's agent."""
     return f"{job_prefix(job)}{AGENTS}{node}"
+
+
+def refusal_key(job: str, node: int) -> str:
+    """Return the store key that says why a node's agent could not start."""
+    return f"{job_prefix(job)}{REFUSALS}{node}"
 
 
 def node_of_agent(job: str, key: str) -> int | None:

@@ -46,7 +46,7 @@ Join = Annotated[
         "--join",
         envvar="EVERSTEP_JOIN",
         help="Join a running job with its own settings, even if the job file has changed, and "
-        "resume a job that saved when its processes were ended. Give this to all of them.",
+        "resume a job whose processes were ended, as by a preemption. Give this to all of them.",
     ),
 ]
 
@@ -135,7 +135,9 @@ def agent(
             min=0,
             max=255,
             help="The exit code after this node's work was handed over to other nodes. Use it "
-            "under supervisors that take 0 to mean that the job is complete.",
+            "under supervisors that take 0 to mean that the job is complete, such as a Kubernetes "
+            "Job. `everstep stop --save` then gives 0 too. A rejected node exits with 5 instead of "
+            "2, until no agent runs and most nodes have been rejected repeatedly.",
         ),
     ] = 0,
     new_stage: NewStage = False,
@@ -151,13 +153,14 @@ def agent(
     they cannot continue without it, the job saves a checkpoint and ends. A second signal ends the
     agent at once.
 
-    With `--node`, the exit code is 0 if the job is over or the work was handed over, and 5 if the
-    work was not handed over. It is 2 if the node was rejected, for example because its code differs
-    from the job's, and 18 if the job saved a checkpoint and ended.
+    With `--node`, the exit code is the job's own once the job has ended, such as 3 if it halted, or
+    0 after `everstep stop` without `--save`. Before that, it is 0 if the node's work was handed
+    over, and 5 if it was not. It is 2 if the node was rejected, for example because its code
+    differs from the job's.
     """
     import socket
 
-    from everstep.elastic.agent.events import Departure
+    from everstep.trainer.launch.agent_exit import agent_exit, report_refusal
     from everstep.trainer.launch.job_file import JobFile
     from everstep.trainer.launch.roles import node_number, run_agent
 
@@ -184,16 +187,20 @@ def agent(
     with refusing(ValueError, RuntimeError, OSError):
         file = JobFile.read(config, overrides)
         number = node_number(node, os.environ, socket.gethostname())
-        departure = run_agent(
+    try:
+        ended = run_agent(
             file, faults, run_dir, number, host, typer.echo, lingers=linger, joins=join
         )
-    typer.echo(f"node{number} left because {departure or 'it was asked to end at once'}.")
-    codes: dict[Departure | None, int] = {
-        Departure.JOB_OVER: ExitCode.COMPLETED,
-        Departure.SAVED: ExitCode.SAVED,
-        Departure.DRAINED: drained_exit_code,
-    }
-    raise typer.Exit(codes.get(departure, ExitCode.UNDRAINED))
+    except (ValueError, RuntimeError, OSError) as error:
+        is_supervised = linger or drained_exit_code
+        may_recover = is_supervised and report_refusal(file, number, error)
+        if not (may_recover and drained_exit_code):
+            refuse(str(error))
+        typer.echo(f"node{number} cannot join the job, and should be restarted: {error}", err=True)
+        raise typer.Exit(ExitCode.UNDRAINED) from None
+    code, last_line = agent_exit(number, ended, drained_exit_code)
+    typer.echo(last_line)
+    raise typer.Exit(code)
 
 
 def stop(

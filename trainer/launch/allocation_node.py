@@ -29,6 +29,7 @@ from everstep.elastic.allocation.node_membership import (
     End,
     NodeInfo,
     NodeMembership,
+    lacks_only_nodes,
     reachable,
     verdict,
     without_unfit,
@@ -46,6 +47,7 @@ from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.run_files.lines import read_summary
+from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import RunTail
@@ -148,7 +150,9 @@ def _participate(
         is_heard = (
             2 * len(membership.node_infos) > allocation.nodes or not membership.node_infos[0].node
         )
-        return membership.end, is_heard and membership.caller == allocation.node
+        if tells := is_heard and membership.caller == allocation.node:
+            note_not_started(run_dir, membership.end.says)
+        return membership.end, tells
     if absent := [
         f"node{n}" for n in {*range(allocation.nodes)} - {c.node for c in membership.node_infos}
     ]:
@@ -259,6 +263,9 @@ def _decide_membership(
     known = dict(enumerate(step_nodes(os.environ) if absent and allocation.is_slurm else ()))
     node_infos = reachable(node_infos)
     end = verdict(node_infos, [known.get(n, NodeState(f"node{n}")) for n in absent], needed, where)
+    if end is not None and not allocation.is_slurm and lacks_only_nodes(node_infos, len(absent)):
+        # Kubernetes fails a refused job for good, although it can replace these nodes.
+        end = End(NODES_LOST, end.says)
     membership = NodeMembership(allocation.name, allocation.node, node_infos, end)
     if end is None and job is not None and not job.config.store.endpoints:
         _members(folder, membership).make_certificate()

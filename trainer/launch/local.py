@@ -161,7 +161,8 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
             return ProcessSpec(
                 f"agent{node}",
                 command,
-                frozenset({ExitCode.COMPLETED, ExitCode.UNDRAINED, ExitCode.SAVED}),
+                # An uncaught exception has the code of DIFFERENT.
+                frozenset(ExitCode) - {ExitCode.DIFFERENT, ExitCode.REFUSED},
             )
 
         # The launcher serves the job's metrics, whichever controller leads.

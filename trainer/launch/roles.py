@@ -18,6 +18,7 @@ from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.signals import on_stop_signals, outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.run_files.output import STDOUT
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
@@ -55,7 +56,7 @@ def run_controller(
     started = file.as_started(notify) if joins else file
     written = started.loaded()
     _check_endpoints(written, "controller")
-    config = for_controller(written, notify) if isinstance(written, ShortJob) else written
+    config = for_controller(written, run_dir, notify) if isinstance(written, ShortJob) else written
     config, faults = with_faults(config, faults_file)
     join_stored_job(config, run_dir)
     if is_launched:
@@ -84,7 +85,7 @@ def run_agent(
     *,
     lingers: bool = False,
     joins: bool = False,
-) -> Departure | None:
+) -> Stop | Departure | None:
     """Run a node's agent until the job is over or the node's work is handed over.
 
     Returns None if the agent was asked to end at once. Raises ValueError if the job has no such
@@ -121,7 +122,7 @@ def run_agent(
         ended = asyncio.run(
             serve_agent(run, config.store, node, own, say, lingers=lingers, kube_node=kube_node)
         )
-    return ended if isinstance(ended, Departure) else None
+    return ended if isinstance(ended, Stop | Departure) else None
 
 
 def node_number(node: str, environment: Mapping[str, str], host_name: str) -> int:

@@ -10,15 +10,22 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import time
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.config.kubernetes import KubernetesConfig
+from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.launch.refusals import describe_refusals, read_refusals
 from everstep.elastic.launch.stored_job import NoJob, Notify
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.protocol.keys import settings_key
+from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import Store, StoreUnavailable
+from everstep.health.node_signals import Unreachable
 from everstep.trainer.config.file import ConfigError
 from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.run import RunConfig
@@ -28,6 +35,8 @@ from everstep.trainer.launch.run_spec import for_workers
 from everstep.trainer.launch.script_command import read_short_job
 
 LOOK_SECONDS: Final = 0.5
+EXPLAIN_SECONDS: Final = 15.0
+"""The interval at which a waiting controller asks why no agent has started."""
 
 
 def for_agent(short: ShortJob, run_dir: Path) -> RunConfig:
@@ -41,29 +50,58 @@ def for_agent(short: ShortJob, run_dir: Path) -> RunConfig:
     return read_short_job(short, run_dir, has_other_nodes=True)
 
 
-def for_controller(short: ShortJob, notify: Notify) -> RunConfig:
-    """Wait until an agent has read the script, and return the job's settings."""
-    from everstep.elastic.launch.metrics import waiting_page
+def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
+    """Wait until an agent has read the script, and return the job's settings.
+
+    Meanwhile, the output, the metrics and `run_dir` say what keeps the agents from starting.
+    """
+    from everstep.elastic.launch.metrics import WaitingPage
     from everstep.elastic.launch.serve import reached
 
-    waiting = (
+    page = WaitingPage(
         f"Waiting for the first agent to read {short.script.path}. If this takes long, check that "
         "the agents have started, and look for errors in their output."
     )
+
+    def show(problem: str) -> None:
+        if problem != page.problem:
+            page.problem = problem
+            note_not_started(run_dir, problem)
+            if problem:
+                notify(problem)
 
     async def wait() -> dict[str, Any]:
         async with reached(short.store, Path(os.devnull), notify) as store:
             await await_own_protocol(store, short.job, HEALTH["lease_seconds"], notify)
             if not (stored := await _stored(store, short.job)):
-                notify(waiting)
+                notify(page.why)
+            explained_at = time.monotonic()
             while not stored:
                 await asyncio.sleep(LOOK_SECONDS)
-                with suppress(StoreUnavailable):
+                with suppress(StoreUnavailable, Unreachable):
                     stored = await _stored(store, short.job)
+                    if not stored and time.monotonic() > explained_at + EXPLAIN_SECONDS:
+                        explained_at = time.monotonic()
+                        show(await _why_no_agent(store, short.job))
+            show("")
             return stored
 
-    with waiting_page(short.metrics, waiting):
+    with page.served(short.metrics):
         return short.completed_by(asyncio.run(wait()))
+
+
+async def _why_no_agent(store: Store, job: str) -> str:
+    """Return the agents' own error, or else Kubernetes' explanation, or ""."""
+    if refusals := await read_refusals(store, job):
+        return describe_refusals(refusals)
+    pods = AgentPods.find(KubernetesConfig(), os.environ)
+    if pods is None or find_spec("kubernetes") is None:
+        return ""
+    # Only a leader may create fallback pods.
+    troubles = (await asyncio.to_thread(AgentPods(pods.namespace, pods.selector).check)).troubles
+    if not troubles:
+        return ""
+    return f"The pod of node{min(troubles)} does not run: {troubles[min(troubles)]}"
 
 
 def for_command(short: ShortJob) -> RunConfig:

@@ -141,7 +141,7 @@ spec:
 {{/* After exit code 0, a Job would consider the pod complete, and never replace it. */}}
 {{- define "everstep.drainedExitCode" -}}75{{- end -}}
 
-{{/* The specification of an Indexed Job: one pod per node, which is replaced whenever it fails. */}}
+{{/* The specification of an Indexed Job: one pod per node, which is replaced until the job has ended. */}}
 {{- define "everstep.indexedJob" -}}
 completionMode: Indexed
 completions: {{ include "everstep.nodes" . }}
@@ -160,5 +160,13 @@ podFailurePolicy:
         containerName: agent
         operator: In
         values: [{{ include "everstep.drainedExitCode" . }}]
+    # A new pod cannot help a job that was refused, has halted or failed, or computed wrong results.
+    - action: FailJob
+      onPodConditions: []
+      onExitCodes:
+        containerName: agent
+        operator: In
+        {{- /* Only the pods of a release with the hook resume a job that saved or was interrupted. */}}
+        values: [2, 3, 4, 16, 17{{ if not (include "everstep.hasUpgradeHook" .) }}, 18, 130{{ end }}]
 template: {{- include "everstep.agentPod" . | nindent 2 }}
 {{- end -}}

@@ -3,6 +3,7 @@
 {{- if not (and (include "everstep.nodes" . | int) (include "everstep.gpusPerNode" . | int)) -}}
 {{- fail "Set nodes (the number of pods) and gpusPerNode (the GPUs per pod) to 1 or more." -}}
 {{- end -}}
+{{- include "everstep.checkName" . -}}
 {{- include "everstep.checkScript" . -}}
 {{- include "everstep.checkVolume" . -}}
 {{- include "everstep.checkEtcdTls" . -}}
@@ -29,6 +30,15 @@
 {{- end -}}
 {{- if and .Values.etcd.user (not .Values.etcd.authSecret) -}}
 {{- fail (printf "etcd.user is %s, but etcd.authSecret is not set. Set it to the name of the Secret with the password." .Values.etcd.user) -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Helm allows names that a Service, a JobSet or a job cannot have. */}}
+{{- define "everstep.checkName" -}}
+{{- $name := include "everstep.name" . -}}
+{{- $hasService := or (eq .Values.etcd.mode "bundled") (ne .Values.agent.workload "job") -}}
+{{- if and (contains "." $name) (or $hasService (not .Values.job.job)) -}}
+{{- fail (printf "The release name %s has a dot, which the names of Services and jobs cannot have. Choose a name such as %s." .Release.Name (replace "." "-" .Release.Name)) -}}
 {{- end -}}
 {{- end -}}
 

@@ -1,6 +1,7 @@
 """The example's script, with ranks that leave the CPU idle for most of a step, as on real GPUs.
 
-At full speed, they would take the cores from the pods that a test waits for.
+At full speed, they would take the cores from the pods that a test waits for. They raise an error
+while a file `bug` exists.
 """
 
 import runpy
@@ -12,6 +13,8 @@ from megatron.core.models.gpt import GPTModel
 
 def forward(model, *given, **named):
     time.sleep(0.5)
+    if Path("bug").exists():
+        raise ValueError("token 50257 is not in the vocabulary")
     return plain_forward(model, *given, **named)
 
 

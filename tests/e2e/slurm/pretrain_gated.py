@@ -1,4 +1,7 @@
-"""pretrain_focal.py, whose ranks wait in step N for as long as a file `hold-N` exists."""
+"""pretrain_focal.py, whose ranks wait in step N while a file `hold-N` exists.
+
+They raise an error there while a file `bug-N` exists.
+"""
 
 import runpy
 import time
@@ -10,6 +13,8 @@ from megatron.training.global_vars import get_train_state
 
 def forward(model, *given, **named):
     step = get_train_state().iteration
+    if Path(f"bug-{step}").exists():
+        raise ValueError("token 50257 is not in the vocabulary")
     while Path(f"hold-{step}").exists():
         Path(f"reached-{step}").touch()
         time.sleep(0.1)

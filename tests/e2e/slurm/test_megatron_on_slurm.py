@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.run_files.not_started import why_not_started
 from tests.e2e.jobs.launcher import EVERSTEP
-from tests.e2e.slurm.test_slurm import ends, start_again
+from tests.e2e.slurm.test_slurm import check_failed_for_good, ends, start_again
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator import reports
 from tests.emulator.build import ROOT
@@ -38,12 +39,12 @@ def has_gpus():
     return True
 
 
-def script_of_the_manual():
-    """The page's first block, for two nodes and a spare with one GPU each."""
+def script_of_the_manual(nodes=2, spares=1):
+    """The page's first block, for nodes with one GPU each."""
     script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
     for old, new in {
-        "--nodes=32-34 --gpus-per-node=8": "--nodes=2-3 --gpus-per-node=1",
-        "--nnodes 32": f"--nnodes 2 {SETTINGS}",
+        "--nodes=32-34 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
+        "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
         "runs/gpt": "run",
         "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),
     }.items():
@@ -101,3 +102,32 @@ def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_pat
     assert not [name for name in ours if not ours[name].equal(theirs[name])]
     assert not reports_beyond(stock, reports.read_reports(reported))
     assert "WARNING: The batch script" not in output.read_text()
+
+
+@pytest.mark.chaos
+def test_a_bug_is_requeued_once_and_a_misspelled_flag_never(slurm, tmp_path):
+    job = Job(tmp_path)
+    slurm.environment |= variables(1) | connections()
+    slurm.environment["PATH"] = f"{EVERSTEP.parent}:{os.environ['PATH']}"
+
+    def submit(*flags):
+        slurm.environment["ARGS"] = " ".join(words(*FLAGS, *flags))
+        number = slurm("sbatch", "--parsable", input=script_of_the_manual(1, 0), cwd=tmp_path)
+        until((tmp_path / f"slurm-{number}.out").exists)
+        return number
+
+    # The first allocation saves new steps as it halts, so other nodes get a chance.
+    (tmp_path / "bug-3").touch()
+    number = submit()
+    later = slurm("sbatch", "--parsable", f"--dependency=afterok:{number}", "--wrap=true")
+    until(lambda: job.entries("finish"), job.logs, 600)
+    assert ends(slurm, job, number)[::2] == ("PENDING", "1"), job.logs()
+    assert slurm.job(later)["Reason"] == "Dependency"
+    start_again(slurm, number)
+    until(lambda: len(job.entries("finish")) == 2, job.logs, 600)
+    assert ends(slurm, job, number) == ("FAILED", "3:0", "1"), job.logs()
+    check_failed_for_good(slurm, number)
+
+    number = submit("--wieght-decay 0.1")
+    assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
+    assert "--wieght-decay" in why_not_started(job.run_dir)

@@ -15,6 +15,7 @@ import pytest
 from everstep.elastic.agent.agent import AgentStats
 from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
+from everstep.elastic.run_files.not_started import why_not_started
 from everstep.health.events import DeviceId
 from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.jobs.paced import PACED
@@ -49,6 +50,14 @@ def ends(slurm, job, number):
     until(outcome, job.logs)
     until(lambda: not slurm.tasks(0, 1, 2), lambda: slurm.tasks(0, 1, 2))
     return until(outcome, job.logs)
+
+
+def check_failed_for_good(slurm, number):
+    """sacct shows the job as failed, and a job that needs its success can never start."""
+    states = partial(slurm, "sacct", "--completion", "-n", "-j", number, "-o", "state")
+    until(lambda: states().endswith("FAILED"), states)
+    later = slurm("sbatch", "--parsable", f"--dependency=afterok:{number}", "--wrap=true")
+    until(lambda: slurm.job(later)["Reason"] == "DependencyNeverSatisfied")
 
 
 def start_again(slurm, number):
@@ -165,6 +174,8 @@ def test_a_refused_job_says_so_once_and_is_not_queued_again(slurm, tmp_path):
     until((tmp_path / "1.out").exists)
     assert ends(slurm, job, number) == ("FAILED", "2:0", "0"), job.logs()
     assert (tmp_path / "1.out").read_text().count("On n0, n1, n2: cluster.network: This host") == 1
+    assert "On n0, n1, n2: cluster.network" in why_not_started(job.run_dir)
+    check_failed_for_good(slurm, number)
 
 
 def test_a_node_that_sees_another_directory_is_named_and_so_are_missing_options(slurm, tmp_path):

@@ -27,6 +27,13 @@ def test_released_values_keep_their_objects_agents_and_settings(workload, tmp_pa
         for text in texts
     )
     assert old.keys() == new.keys()
+    # Only the rule that fails a Job is new. A Job is replaced anyway for each new version's labels.
+    for key in new.keys() & {("Job", "run1-agent"), ("JobSet", "run1-agent")}:
+        spec = new[key]["spec"]
+        spec = spec["replicatedJobs"][0]["template"]["spec"] if workload == "jobset" else spec
+        assert spec["podFailurePolicy"]["rules"].pop()["action"] == "FailJob"
+        for each in (old, new):
+            del each[key]["metadata"]["annotations"]["everstep/pods"]
     changed = {key for key in old if old[key] != new[key]}
     assert changed <= {("Deployment", "run1-controller"), ("StatefulSet", "run1-etcd")}
     assert "--client-cert-auth" not in texts[1] and "installed without TLS" in texts[1]

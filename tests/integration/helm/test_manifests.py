@@ -39,3 +39,13 @@ def test_both_job_sets_are_valid_and_start_an_agent():
         assert options["torchrun"] and load(Path("configs/job.yaml"), options["overrides"])
     variables = {each["name"]: each.get("value", "0") for each in node["env"]}
     assert of_variables(variables, 8).nodes == job["completions"] == job["parallelism"]
+
+
+def test_a_train_job_fails_like_the_job_set_and_neither_changes_the_volumes_owner():
+    job_set, train_job = (
+        found["spec"]["replicatedJobs"][0]["template"]["spec"]
+        for found in (manifest("jobset"), manifest("runtime")["spec"]["template"])
+    )
+    assert job_set["podFailurePolicy"] == train_job["podFailurePolicy"]
+    for job in job_set, train_job:
+        assert "fsGroup" not in job["template"]["spec"]["securityContext"]

@@ -78,7 +78,7 @@ def test_only_the_first_agent_reads_the_script(reads):
             joined.append(pool.submit(join_as_agent).result())
         Path("pretrain.py").unlink()
 
-    config = for_controller(short, on_waiting)
+    config = for_controller(short, RUN, on_waiting)
     run = prepare(config, (), RUN, Role(has_controller=True)).run
     assert (run.payload, run.code.digests) == (joined[0].payload, joined[0].code.digests)
     assert config.script.arguments == ("--lr", "1e-3", "--seed", "010")

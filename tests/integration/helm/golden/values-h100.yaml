@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 4ed2e9a1ebb45a61c9f9051b2d0f6b06cfb3729927c5e8927b9f6404599e54aa
+    everstep/pods: 41244a82486fefccc8e8c503241edcc8addc83f66a17bf20d77c2b048289762f
 spec:
   replicatedJobs:
     - name: nodes
@@ -51,6 +51,13 @@ spec:
                   containerName: agent
                   operator: In
                   values: [75]
+              # A new pod cannot help a job that was refused, has halted or failed, or computed wrong results.
+              - action: FailJob
+                onPodConditions: []
+                onExitCodes:
+                  containerName: agent
+                  operator: In
+                  values: [2, 3, 4, 16, 17, 18, 130]
           template:
             metadata:
               labels:

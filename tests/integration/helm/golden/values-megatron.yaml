@@ -751,7 +751,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-c76ec90a
+  name: run1-upgrade-54b395ca
   labels:
     helm.sh/chart: everstep-0.6.0
     app.kubernetes.io/version: "0.6.0"
@@ -795,7 +795,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=db57d7d20eaf7bc6fc608641ef51c39908c973eaf280587ed2409e15c3139e25
+        - --checksum=af40cf456658383e420662728dc61d58a5c040b6c0d5403a4e01597318d332e1
         command:
         - everstep
         - upgrade

@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: 52d2d12e4dd13dac914c7d775780e0a876feca694033671dc1ea894cdb6385b3
+    everstep/pods: 78bcdea73a181c54a56e484d0490d8731f76758c14a9f0a854c9219d58ce273e
 spec:
   completionMode: Indexed
   completions: 17
@@ -46,6 +46,13 @@ spec:
           containerName: agent
           operator: In
           values: [75]
+      # A new pod cannot help a job that was refused, has halted or failed, or computed wrong results.
+      - action: FailJob
+        onPodConditions: []
+        onExitCodes:
+          containerName: agent
+          operator: In
+          values: [2, 3, 4, 16, 17, 18, 130]
   template:
     metadata:
       labels:

@@ -16,6 +16,7 @@ from everstep.elastic.allocation.node_membership import (
     End,
     NodeInfo,
     NodeMembership,
+    lacks_only_nodes,
     reachable,
     verdict,
     without_unfit,
@@ -108,6 +109,14 @@ def test_a_job_that_has_run_goes_on_without_a_bad_spare():
     assert bad in without_unfit([*node_infos(saved=7), bad], 4, 4)
     fit = without_unfit([*node_infos(saved=7), bad], 4, 3)
     assert verdict(fit, [NodeState("n3")], 3, "") is None
+
+
+def test_only_a_job_that_has_run_blames_its_absent_or_unfit_nodes():
+    bad, saved = NodeInfo(3, "n3", "1", problem="no GPU"), node_infos(saved=7)
+    assert lacks_only_nodes([*saved, bad], 0) and lacks_only_nodes(saved, 1)
+    assert not lacks_only_nodes([*node_infos(), bad], 0)
+    assert not lacks_only_nodes([bad], 3)
+    assert not lacks_only_nodes([*saved, NodeInfo(3, "n3", "another version")], 1)
 
 
 def test_a_batch_script_is_held_against_its_options():

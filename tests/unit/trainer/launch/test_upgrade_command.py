@@ -190,9 +190,10 @@ def test_a_process_with_an_invalid_file_joins_with_the_running_settings(cluster)
     assert edited.as_started(print) == file("metrics.port=9400")
 
 
-def test_a_saved_job_resumes_and_releases_its_idle_processes(cluster):
+@pytest.mark.parametrize("outcome", ["saved", "interrupted"])
+def test_a_preempted_job_resumes_and_releases_its_idle_processes(cluster, outcome):
     async def resume():
-        await cluster.end(Stop("all nodes drain", "saved"))
+        await cluster.end(Stop("all nodes drain", outcome))
         idle = joining.until_resumed(cluster.store, "run1")
         new = joining.started_file(cluster.store, "run1", file().shared, print)
         return await asyncio.wait_for(asyncio.gather(idle, new), 60)

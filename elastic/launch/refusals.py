@@ -1,0 +1,67 @@
+"""The store's record of agents that could not start, which tells a bad job from a bad node.
+
+A misspelled flag and a node without its mount give the same kind of error. A cluster manager must
+give up on the first, and keep replacing the second. So the job is to blame only if no agent runs,
+and most nodes have failed repeatedly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.keys import AGENTS, REFUSALS, job_prefix, refusal_key
+from everstep.elastic.store.port import Store
+
+ATTEMPTS, TRANSIENT_ATTEMPTS = 3, 10
+"""The starts that a node gets. With Kubernetes' backoff, ten take about half an hour."""
+MOST_CHARACTERS = 1000
+
+
+class Refusal(msgspec.Struct, frozen=True):
+    """The latest error with which the agent of a node has exited."""
+
+    node: int
+    host: str
+    problem: str
+    may_be_transient: bool
+    attempts: int = 1
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether the node has used up its attempts."""
+        return self.attempts >= (TRANSIENT_ATTEMPTS if self.may_be_transient else ATTEMPTS)
+
+
+async def record_refusal(store: Store, job: str, refusal: Refusal) -> None:
+    """Count a failed start. An agent that joins the job deletes its node's record."""
+    key, problem = refusal_key(job, refusal.node), refusal.problem.encode(errors="replace").decode()
+    earlier = await store.get(key)
+    attempts = 1 + (msgspec.json.decode(earlier, type=Refusal).attempts if earlier else 0)
+    if len(problem) > MOST_CHARACTERS:
+        problem = f"{problem[: MOST_CHARACTERS // 2]} ... {problem[-MOST_CHARACTERS // 2 :]}"
+    counted = msgspec.structs.replace(refusal, problem=problem, attempts=attempts)
+    await store.put(key, msgspec.json.encode(counted))
+
+
+async def read_refusals(store: Store, job: str) -> list[Refusal]:
+    """Return the record of each node whose agent could not start."""
+    found = await store.get_prefix(job_prefix(job) + REFUSALS)
+    return [msgspec.json.decode(value, type=Refusal) for value in found.values.values()]
+
+
+async def is_job_refused(store: Store, job: str, nodes: int) -> bool:
+    """Return whether further starts are pointless for this job of `nodes` nodes."""
+    if (await store.get_prefix(job_prefix(job) + AGENTS)).values:
+        return False
+    return 2 * sum(refusal.is_lasting for refusal in await read_refusals(store, job)) > nodes
+
+
+def describe_refusals(refusals: Sequence[Refusal]) -> str:
+    """Return the most common error and the hosts that had it, or "" if there is none."""
+    problems = [refusal.problem for refusal in refusals]
+    common = max(problems, key=problems.count, default="")
+    hosts = few(f"{it.host} (node{it.node})" for it in refusals if it.problem == common)
+    return common and f"The job was refused on {', '.join(hosts)}: {common}"
