@@ -104,6 +104,8 @@ nav:
       - own-loop/checkpoints.md
       - own-loop/failures.md
       - own-loop/operations.md
+      - own-loop/settings.md
+      - own-loop/reference.md
       - own-loop/megatron-names.md
       - example-job_file.md
       - example-custom_model.md

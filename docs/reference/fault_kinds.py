@@ -1,9 +1,9 @@
 """The page of fault kinds and phases, from the docstrings of their enum members."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import StrEnum
 
-from docs.reference.text import attribute_docstrings, blocks, prose, table
+from docs.reference.text import attribute_docstrings, blocks, general, note, table
 from everstep.elastic.faults.schema import FaultInjection, FaultPhase
 
 INTRODUCTION = """
@@ -14,11 +14,10 @@ happens. [Inject faults](faults.md) explains the faults file, `everstep inject` 
 `everstep chaos`.
 
 The arguments in the tables go into the fault's `args`. A fault of a worker process also accepts
-`run: 2`, which makes it fire in the second run of a step that is rerun after a NaN or a loss spike.
+`run: 2`, which makes it fire in the second run of an iteration that had a NaN or a loss spike.
 The third run is usually the one on other GPUs.
 
-A guest is a replica on Megatron's loop that has lost a GPU and runs
-[at a reduced TP degree](reduced-tp.md). A guest never reruns a step.
+A [guest](reduced-tp.md#guests) never reruns an iteration.
 """
 
 
@@ -27,13 +26,23 @@ def page() -> str:
     return blocks(
         INTRODUCTION,
         "## Kinds",
-        table(["Kind", "What happens"], sorted(_rows(FaultInjection))),
+        table(["Kind", "What happens"], sorted(_rows(FaultInjection, general))),
         "## Phases",
-        table(["Phase", "When the fault fires"], _rows(FaultPhase)),
+        table(["Phase", "When the fault fires"], _rows(FaultPhase, general)),
     )
 
 
-def _rows(members: type[StrEnum]) -> Iterator[tuple[str, str]]:
+def frozen_part() -> str:
+    """The kinds and phases that only the frozen loop has, or that differ there."""
+    return blocks(
+        "## Fault kinds",
+        table(["Kind", "On this loop"], sorted(_rows(FaultInjection, note))),
+        table(["Phase", "On this loop"], _rows(FaultPhase, note)),
+    )
+
+
+def _rows(members: type[StrEnum], part_of: Callable[[str], str]) -> Iterator[tuple[str, str]]:
     docstrings = attribute_docstrings(members)
     for member in members:
-        yield f"`{member}`", prose(docstrings.get(member.name, ""))
+        if text := part_of(docstrings[member.name]):
+            yield f"`{member}`", text

@@ -1,12 +1,12 @@
 """The page of journal events, from the docstrings of their structs."""
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import msgspec
 from msgspec import inspect as types
 
-from docs.reference.text import attribute_docstrings, blocks, prose, table
+from docs.reference.text import attribute_docstrings, blocks, general, note, prose, table
 from everstep.elastic.protocol.journal.encoding import EVENTS, SUBJECTS
 
 INTRODUCTION = """
@@ -46,11 +46,27 @@ def page() -> str:
         subject = (module.__doc__ or "").removeprefix("Journal entries about ").removesuffix(".")
         parts.append(f"## {subject[0].upper()}{subject[1:]}")
         for event, kind in EVENTS.items():
-            if kind.__module__ == module.__name__:
-                parts.append(f"### `{event}`")
-                parts.append(prose(inspect.getdoc(kind) or ""))
-                parts.append(table(["Field", "Type", "Description"], _rows(kind)))
+            description = general(inspect.getdoc(kind) or "")
+            if description and kind.__module__ == module.__name__:
+                parts += [f"### `{event}`", description, _fields(kind, general)]
     return blocks(*parts)
+
+
+def frozen_part() -> str:
+    """Return the events and fields that only the frozen loop has, or that differ there."""
+    parts = ["## Journal events"]
+    for event, kind in EVENTS.items():
+        description = inspect.getdoc(kind) or ""
+        fields = _fields(kind, note if general(description) else prose)
+        if fields or note(description):
+            parts += [f"### `{event}`", note(description), fields]
+    return blocks(*parts)
+
+
+def _fields(kind: type[msgspec.Struct], part_of: Callable[[str], str]) -> str:
+    """Return the table of the fields whose description has this part."""
+    rows = [(name, shown, part_of(text)) for name, shown, text in _rows(kind) if part_of(text)]
+    return table(["Field", "Type", "Description"], rows) if rows else ""
 
 
 def _rows(kind: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, str, str]]:
@@ -64,7 +80,7 @@ def _rows(kind: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, s
         choices = field.type.types if isinstance(field.type, types.UnionType) else (field.type,)
         shown = " or ".join(_TYPE_NAMES[type(choice)] for choice in choices)
         is_optional = not field.required and field.default in (msgspec.UNSET, msgspec.NODEFAULT)
-        yield f"`{name}`", shown + ", optional" * is_optional, prose(docstrings[field.name])
+        yield f"`{name}`", shown + ", optional" * is_optional, docstrings[field.name]
         match field.type:
             case types.ListType(item_type=types.StructType(cls=nested)):
                 yield from _rows(nested, f"{name}[].")

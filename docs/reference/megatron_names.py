@@ -12,7 +12,7 @@ This page translates their flags and settings for [the frozen loop](own-loop/ind
 
 ## Names in a job file
 
-Most [settings](settings.md) have Megatron-LM's name, with underscores, inside a section:
+Most [settings](own-loop/settings.md) have Megatron-LM's name, with underscores, inside a section:
 `--global-batch-size` is `train.global_batch_size`. The table lists the settings whose names differ.
 """
 VALUES = """

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import cast
 
 from prometheus_client import Metric
 
-from docs.reference.text import DOCS, blocks, prose, table
+from docs.reference.text import DOCS, blocks, general, note, table
 from everstep.elastic.agent.agent import Agent, AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
 from everstep.elastic.metrics.agent_metrics import StoreProbe
@@ -106,5 +106,14 @@ def series() -> Iterator[tuple[str, list[str], str]]:
 
 def page() -> str:
     """The Markdown of metrics.md."""
-    rows = ((f"`{name}`", ", ".join(labels), prose(text)) for name, labels, text in series())
-    return blocks(INTRODUCTION, table(["Metric", "Labels", "Description"], rows))
+    return blocks(INTRODUCTION, _table(general))
+
+
+def frozen_part() -> str:
+    """The metrics that only the frozen loop has, or that differ there."""
+    return blocks("## Metrics", _table(note))
+
+
+def _table(part_of: Callable[[str], str]) -> str:
+    rows = ((f"`{name}`", ", ".join(labels), part_of(text)) for name, labels, text in series())
+    return table(["Metric", "Labels", "Description"], (row for row in rows if row[-1]))

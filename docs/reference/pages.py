@@ -8,6 +8,7 @@ from docs.reference import (
     commands,
     failure_policy,
     fault_kinds,
+    frozen_loop,
     journal,
     megatron_names,
     metrics,
@@ -22,10 +23,12 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "commands.md": commands.page,
     "fault-kinds.md": fault_kinds.page,
     "journal.md": journal.page,
-    "own-loop/megatron-names.md": megatron_names.page,
     "metrics.md": metrics.page,
     "protocol.md": protocol.page,
     "settings.md": settings.page,
+    "own-loop/megatron-names.md": megatron_names.page,
+    "own-loop/reference.md": frozen_loop.page,
+    "own-loop/settings.md": settings.frozen_page,
 }
 PARTS: Final[dict[str, Callable[[], str]]] = {
     "failures.md": failure_policy.part,

@@ -14,7 +14,7 @@ from everstep.elastic.controller.takeover import TakeOver
 INTRODUCTION = """
 # Controller protocol
 
-The controller is a pure state machine that takes a job through its failures on both training loops.
+The controller is a pure state machine that takes a job through its failures.
 Its input is an event and the current time. Its output is a list of effects: write to the store,
 write to the journal, or end the job. [Architecture](architecture.md) describes the processes around
 the controller.

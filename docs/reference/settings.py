@@ -1,83 +1,86 @@
-"""The page of settings, from the same schema as `everstep config`."""
+"""The pages of settings, from the same schema as `everstep config`."""
 
-from docs.reference.text import blocks, prose
-from everstep.trainer.config.schema import Setting, with_entries
+from docs.reference.text import blocks, general, note, prose, table
+from everstep.trainer.config.frozen_notes import FROZEN
+from everstep.trainer.config.schema import FOR_USERS, RECORDED, Setting, with_entries
 from everstep.trainer.config.scopes import Kind
 
 INTRODUCTION = """
 # Settings
 
-Settings are grouped by the [training loop](own-loop/index.md) that uses them.
-If you run a Megatron script,
-you need only those for [Megatron's loop](#only-on-megatrons-loop) and for
-[both loops](#on-both-loops), which `everstep config --loop megatron` also prints. Your script's
-flags decide the rest.
+Your script's flags define the training, and these settings how everstep protects it. Give them
+[with `--set` or in a job file](configuration.md). An alias is accepted wherever the name is.
+"""
+FILLED_IN = f"""
+## {RECORDED}
 
-Give a setting on the command line, as in `--set cluster.spare_devices=8`, or in a
-[job file](own-loop/job-files.md), where that is the key `spare_devices` in the section `cluster`.
-Some
-settings have an alias, which is accepted wherever their name is. A name such as
+These record what everstep found out about your script. You meet them in the job file of a dry run,
+and do not need to set them.
+"""
+FROZEN_INTRODUCTION = """
+# Settings of the frozen loop
+
+[This loop](own-loop/index.md) has most of the [general settings](settings.md), and many of its own.
+`everstep config --loop everstep` prints them all.
+
+## General settings that differ
+"""
+FROZEN_ONLY = """
+## Its own settings
+
+Megatron's loop rejects these, or takes them from its flags, except where noted. Unless you pass
+`--loop megatron`, `--set` with one of them
+[selects the frozen loop](own-loop/index.md#how-the-default-loop-is-chosen). A name such as
 `train.stages[].path` is a key in each entry of a list.
 """
-PARTS = {
-    Kind.MEGATRON: """
-## Only on Megatron's loop
-
-everstep's loop rejects these settings, except where noted.
-""",
-    Kind.BOTH: """
-## On both loops
-
-Some of these have another default on Megatron's loop. `everstep megatron` applies it, and its dry
-run writes it into the job file.
-""",
-    Kind.FROM_FLAGS: """
-## Taken from Megatron's flags
-
-Set these only on everstep's loop. Megatron's loop takes them from the command line, and rejects a
-value that contradicts it.
-""",
-    Kind.EVERSTEP: """
-## Only on everstep's loop
-
-Megatron's loop rejects these settings, except where noted. Unless you pass `--loop megatron`,
-`--set` with one of them
-[selects everstep's loop](own-loop/index.md#how-the-default-loop-is-chosen).
-[Megatron-LM and torchtitan names](own-loop/megatron-names.md) translates the names that differ.
-""",
-    Kind.RECORDED: """
-## Filled in by `everstep megatron`
-
-These record what everstep found out about your script, so you do not need to set them. They appear
-in job files for Megatron's loop, and everstep's loop rejects them.
-""",
-}
 
 
 def page() -> str:
     """Return the Markdown of settings.md."""
     parts = [INTRODUCTION]
-    for kind in Kind:
-        settings = (setting for setting in with_entries() if setting.scope.kind is kind)
-        parts += [PARTS[kind], *map(_entry, settings)]
+    for title, opening in (FOR_USERS, f"## {FOR_USERS}"), (RECORDED, FILLED_IN):
+        parts.append(opening)
+        for each in with_entries():
+            if each.part == title:
+                default = each.megatron_default or each.default
+                parts.append(_entry(each, general(each.meaning), default))
     return blocks(*parts)
 
 
-def _entry(setting: Setting) -> str:
+def frozen_page() -> str:
+    """Return the Markdown of own-loop/settings.md."""
+    differences, rejected, own = [], [], []
+    for each in with_entries():
+        if each.part == FROZEN:
+            # The advice for a list covers its entries.
+            has_advice = "[]" not in each.name and each.scope.kind is not Kind.MEGATRON
+            advice = prose(each.scope.advice) if has_advice else ""
+            own.append(f"{_entry(each, prose(each.meaning), each.default)} {advice}".rstrip())
+        elif each.scope.rejected_by:
+            if not each.name.startswith("megatron."):
+                rejected.append(f"`{each.name}`")
+        else:
+            default = f"`{each.default}`" if each.megatron_default else ""
+            difference = "It is ignored." if each.scope.is_ignored else note(each.meaning)
+            if default or difference:
+                differences.append((f"`{each.name}`", default, difference))
+    return blocks(
+        FROZEN_INTRODUCTION,
+        f"It rejects {', '.join(rejected)} and the section `megatron`.",
+        table(["Setting", "Other default", "Other meaning"], differences),
+        FROZEN_ONLY,
+        *own,
+    )
+
+
+def _entry(setting: Setting, meaning: str, default: str) -> str:
     default = {
         "required": "This setting is required.",
         "derived": "The default follows from other settings.",
-    }.get(setting.default, f"Default: `{setting.default}`.")
-    if setting.megatron_default:
-        default = (
-            f"Default: `{setting.megatron_default}` on Megatron's loop, and `{setting.default}` on "
-            "everstep's."
-        )
-    # The advice for a list covers its entries.
-    advice = "" if "[]" in setting.name else prose(setting.scope.advice)
+    }.get(default, f"Default: `{default}`.")
     return blocks(
         f"### `{setting.name}`",
         f"Alias: `{setting.alias}`" if setting.alias else "",
-        prose(setting.meaning),
-        f"{default} Allowed: {prose(setting.allowed)}. {advice}".rstrip(),
+        meaning,
+        f"{default} Allowed: {prose(setting.allowed)}.",
     )

@@ -10,6 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
+from everstep.trainer.config.frozen_notes import NOTE, split_note
+
 DOCS: Final = Path(__file__).parents[1]
 
 
@@ -22,6 +24,17 @@ def prose(text: str) -> str:
     """A docstring as Markdown: code spans stay, markup is escaped, and named pages become links."""
     paragraphs = (" ".join(each.split()) for each in text.replace("``", "`").split("\n\n"))
     return re.sub(r"`[^`]*`|docs/([\w/-]+\.md)|[*<\[]", _as_markdown, blocks(*paragraphs))
+
+
+def general(text: str) -> str:
+    """A description as Markdown, without its note on the frozen loop."""
+    return prose(split_note(text).general)
+
+
+def note(text: str) -> str:
+    """A description's note on the frozen loop as Markdown, for a page of that loop."""
+    rest = split_note(text).note.removeprefix(NOTE)
+    return prose(rest[:1].upper() + rest[1:])
 
 
 def _as_markdown(found: re.Match[str]) -> str:

@@ -83,10 +83,12 @@ class CheckpointConfig(Settings):
     """Save a checkpoint after each multiple of this many steps. If null, saves are not scheduled by
     step count."""
     every_seconds: Seconds | Literal["auto"] | None = "auto"
-    """Seconds between checkpoints. `auto` picks the interval that loses the least time, from the
-    measured cost of a save and the measured failure rate. If null, saves are not scheduled by time.
-    The default is null if checkpoint.every_steps is set. On Megatron's loop, these saves need
-    `--save` and come on top of `--save-interval`, and `auto` means every 30 minutes."""
+    """Seconds between checkpoints, on top of those of `--save-interval`. They need `--save`. `auto`
+    means every 30 minutes, and null turns them off.
+
+    On the frozen loop, `auto` picks the interval that loses the least time, from the measured cost
+    of a save and the measured failure rate. The default is null if checkpoint.every_steps is
+    set."""
     keep: int = Field(default=2, ge=1, le=1_000_000)
     """Number of most recent checkpoints to keep."""
     keep_every: int | None = Field(default=None, ge=1, le=10**9)
@@ -111,8 +113,8 @@ class CheckpointConfig(Settings):
     alarm_after: int = Field(default=3, ge=1, le=1_000_000)
     """Number of consecutive failed saves after which an alarm is written to the journal."""
     grace_seconds: Seconds = 60.0
-    """Seconds that a job may take to save a checkpoint after it is asked to stop. On Megatron's
-    loop, a job whose snapshot is not on disk by then holds it for checkpoint.timeout_seconds."""
+    """Seconds that a job may take to save a checkpoint after it is asked to stop. A job whose
+    snapshot is not on disk by then holds it for checkpoint.timeout_seconds."""
     read: Literal["once", "each"] = "once"
     """How workers load a checkpoint. With `once`, each byte is read by one worker, which sends it
     to the others that need it. With `each`, every worker reads everything that it needs."""

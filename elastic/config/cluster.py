@@ -39,11 +39,11 @@ class ClusterConfig(Settings):
     """Number of hot spare GPUs in the whole cluster. The last GPUs are the spares. Their workers
     stay idle until they replace a lost worker, preferably on the same node."""
     tensor_across_nodes: bool | None = None
-    """Allow a GPU of any node to replace a lost member of a tensor-parallel group. If null, this is
-    off on Megatron's loop and on for everstep's loop.
+    """Allow a GPU of any node to replace a lost member of a tensor-parallel group. If this is false
+    or null, the group takes a GPU of its own NVLink domain, or moves as a whole
+    (docs/multi-node.md).
 
-    When it is off, the group takes a GPU of its own node or moves as a whole. On Megatron's loop,
-    any node of the same NVLink domain will do (docs/multi-node.md)."""
+    On the frozen loop, null means true, and false keeps a group on one node."""
     placement: Literal["spread", "packed"] = "spread"
     """Order in which ranks are assigned to GPUs. `spread` places one replica after another, so the
     all-to-all of an expert-parallel group crosses nodes and each node holds little of the group.
@@ -64,19 +64,22 @@ class ClusterConfig(Settings):
     its newest checkpoint. If null, the job waits health.spawn_timeout_seconds for lost nodes. With
     null, a job that needs a draining node saves a checkpoint and exits to be restarted.
 
-    On Megatron's loop, a job that can neither shrink nor find a spare writes its snapshot to
-    `--save` and waits this long for GPUs. It resumes if they arrive, and otherwise exits with its
-    state saved."""
+    A job that can neither shrink nor find a spare writes its snapshot to `--save` and waits this
+    long for GPUs. It resumes if they arrive, and otherwise exits with its state saved.
+
+    On the frozen loop, a job that waits has no snapshot to write."""
     device_memory_bytes: int = Field(
         default=0, ge=0, le=10**13, json_schema_extra={"unit": "bytes"}
     )
     """Bytes of GPU memory that parameters, gradients and optimizer state may use, or 0 for no
     limit. Leave room for activations. A reduced-TP replica that would not fit is dropped.
 
-    On everstep's loop, a worker that moves to another replica briefly holds its state twice, which
-    must fit too. On Megatron's loop, layouts must also fit into the GPU by the ranks' measured peak
-    (docs/reduced-tp.md). Until it is measured, 0 lets a guest (a replica that runs on fewer GPUs)
-    hold up to twice the state of a rank at full TP."""
+    Layouts must also fit into the GPU by the ranks' measured peak (docs/reduced-tp.md). Until it is
+    measured, 0 lets a guest (a replica that runs on fewer GPUs) hold up to twice the state of a
+    rank at full TP.
+
+    On the frozen loop, no peak is measured, and a worker that moves to another replica briefly
+    holds its state twice, which must fit too."""
     share_gpus: Literal["gloo", "nccl"] | None = None
     """Let several workers share a GPU, to try out a job on too few GPUs. With `gloo`, messages go
     through host memory. `nccl` needs NCCL 2.30 or newer. If null, each worker has its own GPU."""
@@ -86,8 +89,8 @@ class ClusterConfig(Settings):
     the one that reaches the host that started the job. If you set it, it is also the default for
     `NCCL_SOCKET_IFNAME`."""
     snapshot_network: Text | None = None
-    """Network interface or subnet over which nodes exchange snapshots on Megatron's loop. If null,
-    they use `network` if that is set, and otherwise measure which of their networks is fastest."""
+    """Network interface or subnet over which nodes exchange snapshots. If null, they use `network`
+    if that is set, and otherwise measure which of their networks is fastest."""
 
     @field_validator("network", "snapshot_network")
     @classmethod
@@ -136,16 +139,19 @@ class ParallelConfig(Settings):
     """Data-parallel size: the number of replicas of the model. If cluster.devices_per_node is set,
     the default is as many replicas as fit on the cluster."""
     min_replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
-    """Smallest number of replicas that `everstep scale` may ask for. On Megatron's loop, a job that
-    would fall below this number saves and waits for GPUs instead. With a distributed optimizer,
-    fewer replicas need more memory on each GPU."""
+    """Smallest number of replicas that `everstep scale` may ask for. A job that would fall below
+    this number saves and waits for GPUs instead. With a distributed optimizer, fewer replicas need
+    more memory on each GPU.
+
+    On the frozen loop, it limits only `everstep scale`."""
     max_replicas: int | None = Field(default=None, ge=1, le=MOST_DEVICES)
     """Largest number of replicas that the running job may grow to, at the same global batch size.
     The additional nodes are optional, and are numbered from cluster.nodes upward. If null, the
     limit is parallel.replicas.
 
-    The job is rejected at the start if a step has too few samples for this many replicas, or too
-    few microbatches on Megatron's loop."""
+    The job is rejected at the start if a step has too few microbatches for this many replicas.
+
+    On the frozen loop, samples count instead of microbatches."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Context-parallel size: the number of replicas that split each sequence among them. These
     replicas are counted in parallel.replicas.

@@ -41,8 +41,10 @@ class HealthConfig(Settings):
     heartbeat_timeout_seconds: Seconds = 4.0
     """Seconds without a heartbeat after which a worker is killed as hung. The value must exceed two
     heartbeat intervals, and must be one interval more than the longest time for which the training
-    thread holds the GIL. On Megatron's loop, a rank that holds the GIL and uses the CPU counts as
-    waiting and is not killed."""
+    thread holds the GIL. A rank that holds the GIL and uses the CPU counts as waiting and is not
+    killed.
+
+    On the frozen loop, such a worker is killed too."""
     stopped_timeout_seconds: Seconds = 0.5
     """Seconds that a worker may be stopped, by SIGSTOP or a debugger, before it is killed as hung.
     For a command without hooks, this applies to each of its processes."""
@@ -54,26 +56,27 @@ class HealthConfig(Settings):
     progress_floor_seconds: Seconds = 10.0
     """Lower bound of the hang timeout, in seconds. Each phase of a step, such as the forward pass,
     may always take this long, not counting waits for other workers. All workers may also wait for
-    each other this long before the wait is aborted. On Megatron's loop, a rank that reads data,
-    writes files or compiles gets longer (docs/hardware.md)."""
+    each other this long before the wait is aborted. A rank that reads data, writes files or
+    compiles gets longer (docs/hardware.md)."""
     progress_factor: float = Field(default=5.0, ge=1, le=1000)
     """Multiplier of the hang timeout. Each phase of a step may take this many times its longest
     recent duration. A wait for other workers within the phase may take this many times its longest
     recent wait."""
     progress_initial_seconds: Seconds = 120.0
     """Hang timeout, in seconds, for a phase whose duration has not been measured yet. It applies
-    during each reconfiguration and the first step after it, to saves, and to kernel compilation. On
-    Megatron's loop it also applies to the start, the first two steps, the first evaluation and CUDA
-    graph capture, but a collective still ends at its own timeout (docs/hardware.md)."""
+    during each reconfiguration and the first step after it, to saves, and to kernel compilation. It
+    also applies to the start, the first two steps, the first evaluation and CUDA graph capture, but
+    a collective still ends at its own timeout (docs/hardware.md)."""
     data_timeout_seconds: Seconds = 600.0
-    """Seconds that a worker may wait for the samples of a step. After that, the read counts as an
-    exception of the data set (docs/own-loop/user-code.md). While a worker waits, `everstep status`
-    shows `waiting_for_data`.
+    """Seconds that a rank may wait for its data loader. It is killed after this time plus
+    health.progress_floor_seconds.
+
+    On the frozen loop, a longer read counts as an exception of the data set
+    (docs/own-loop/user-code.md). While a worker waits, `everstep status` shows `waiting_for_data`.
 
     If other ranks time out first, in a gloo collective or while they rebuild their process groups,
     the wait costs one recovery but no worker. A read that raises OSError is retried for two thirds
-    of health.collective_timeout_seconds in each attempt. On Megatron's loop, a rank is killed if it
-    waits for its data loader for this long plus health.progress_floor_seconds."""
+    of health.collective_timeout_seconds in each attempt."""
     callback_timeout_seconds: Seconds = 600.0
     """Seconds that a script's callback may run before an exception interrupts it. While a callback
     runs, `everstep status` shows `running_callback`."""
@@ -108,26 +111,32 @@ class HealthConfig(Settings):
     health.collective_timeout_seconds, because gloo may not notice an interrupted message any
     sooner.
 
-    On Megatron's loop, a rank that tries to keep its process gets 30 seconds of this time, or less
-    if the value is low. Each later stage of that recovery may take at least this long."""
+    A rank that tries to keep its process gets 30 seconds of this time, or less if the value is low.
+    Each later stage of that recovery may take at least this long."""
     rebuild_timeout_seconds: Seconds = 10.0
-    """Seconds that the workers may take to rebuild their process groups. On Megatron's loop, it is
-    how long a restart waits for a failed worker's replacement, to avoid moving its rank to another
-    node."""
+    """Seconds that a recovery waits for a failed worker's replacement, to avoid moving its rank to
+    another node.
+
+    On the frozen loop, it is the time that the workers may take to rebuild their process groups."""
     collective_timeout_seconds: Seconds = 30.0
-    """Seconds that one collective of a training step may take before it counts as hung. On
-    Megatron's loop, `--distributed-timeout-minutes` limits collectives instead, and this setting
-    adds to the time that the ranks get to pause for a planned restart."""
+    """Seconds that are added to the time that the ranks get to pause for a planned restart.
+    Collectives are limited by `--distributed-timeout-minutes` instead.
+
+    On the frozen loop, it is the time that one collective of a step may take before it counts as
+    hung."""
     max_restarts: int = Field(default=0, ge=0, le=1_000_000)
     """Number of restarts that any error gets before it may halt the job, which `--max-restarts`
     sets. Many errors get more (docs/failures.md)."""
     max_recoveries: int = Field(default=1000, ge=0, le=1_000_000)
-    """Number of recoveries that a job may have after its start. One more halts it. On everstep's
-    loop, planned reconfigurations count too."""
+    """Number of recoveries that a job may have after its start. One more halts it.
+
+    On the frozen loop, planned reconfigurations count too."""
     max_fruitless_recoveries: int = Field(default=20, ge=1, le=1_000_000)
     """Number of consecutive recoveries that may pass without completing (committing) a training
-    step. One more halts the job, because the failure would most likely repeat. Megatron's loop
-    first waits out errors of storage and the network (docs/failures.md)."""
+    step. One more halts the job, because the failure would most likely repeat. Errors of storage
+    and the network are first waited out (docs/failures.md).
+
+    On the frozen loop, they are not waited out."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
     quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,

@@ -44,16 +44,18 @@ class RerunConfig(Settings):
     the update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples
     from there to the suspect step. `halt` ends the job with exit code 17.
 
-    If null, Megatron's loop only reports a spike, without a rerun, and halts at a NaN. On
-    everstep's loop, null means `continue`."""
+    If null, the job only reports a spike, without a rerun, and halts at a NaN.
+
+    On the frozen loop, null means `continue`."""
     on_undecided: Literal["continue", "exit"] = "continue"
     """What to do when no other GPU can rerun a step with a NaN or a spike. `continue` treats the
     result as correct. `exit` ends the job with exit code 16, so that you can resume it on other
     GPUs.
 
     GPUs are identified by node number and index, so a new host with the old number counts as the
-    same GPUs. Add a spare instead. If a job on everstep's loop resumes without other GPUs, it does
-    not exit again for that step."""
+    same GPUs. Add a spare instead.
+
+    On the frozen loop, a job that resumes without other GPUs does not exit again for that step."""
     max_skips: int = Field(default=16, ge=1, le=1_000_000)
     """Number of consecutive iterations that rerun.on_correct_result may skip one by one. After
     that many, skipping evidently does not help, so a spike is trained on and a NaN ends the job."""
@@ -61,8 +63,10 @@ class RerunConfig(Settings):
     """Minimum number of steps to roll back with `rerun.on_correct_result: rollback`."""
     max_rollbacks: int = Field(default=3, ge=1, le=1_000_000)
     """Number of rollbacks allowed within rerun.rollback_window_steps. One more ends the job with
-    exit code 3. Rollbacks for sdc.on_tie count too. A newly elected controller counts transient
-    errors from zero, and on everstep's loop also rollbacks."""
+    exit code 3.
+
+    On the frozen loop, rollbacks for sdc.on_tie count too, and a newly elected controller counts
+    rollbacks and transient errors from zero."""
     rollback_window_steps: int = Field(default=1000, ge=1, le=10**9)
     """Number of steps for which a rollback counts toward rerun.max_rollbacks."""
 
@@ -78,8 +82,7 @@ class SpikeConfig(Settings):
     rule: Literal["robust", "megatron"] = "robust"
     """Rule that detects a spike in the loss or the gradient norm. With `megatron`, a spike exceeds
     spike.threshold times the largest of the first 100 values, as in megatron-core's
-    `is_unexpectedly_large`. After a recovery on Megatron's loop, these are the first 100 values of
-    the recent history.
+    `is_unexpectedly_large`. After a recovery, these are the first 100 values of the recent history.
 
     With `robust`, the loss and the logarithm of the gradient norm are compared with their recent
     medians. A spike lies spike.threshold median absolute deviations above the median, and three

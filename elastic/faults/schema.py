@@ -38,50 +38,55 @@ class FaultPhase(StrEnum):
     """The part of a step or of a recovery in which a fault fires."""
 
     FORWARD = "forward"
-    """The fault fires in the forward pass. On Megatron's loop, it fires before the first
-    microbatch."""
+    """Before the first microbatch.
+
+    On the frozen loop, it fires in the forward pass."""
     BACKWARD = "backward"
-    """The fault fires in the backward pass. On Megatron's loop, it fires halfway through the last
-    backward pass, while gradient buckets are being reduced."""
+    """Halfway through the last backward pass, while gradient buckets are being reduced."""
     GRAD_SYNC = "grad_sync"
-    """The fault fires in the gradient all-reduce. On Megatron's loop, it fires before the optimizer
-    step. In a guest (a reduced-TP replica on that loop), it fires before the guest sends its
-    gradients."""
+    """Before the optimizer step, or before a guest sends its gradients.
+
+    On the frozen loop, it fires in the gradient all-reduce."""
     VOTE = "vote"
-    """The fault fires in the final all-reduce that commits a step. On Megatron's loop, it fires
-    between two steps, while the in-memory snapshot is being copied. In a reduced-TP guest replica,
-    it fires when the guest starts to wait for the next step."""
+    """Between two iterations, while the snapshot is being copied, or when a guest starts to wait
+    for the next one.
+
+    On the frozen loop, it fires in the final all-reduce that commits a step."""
     OPTIMIZER = "optimizer"
-    """The fault fires in the optimizer step. On Megatron's loop, it fires after the optimizer step.
-    In a reduced-TP guest replica, it fires after the guest has sent its gradients."""
+    """After the optimizer step, or after a guest has sent its gradients.
+
+    On the frozen loop, it fires in the optimizer step."""
     GATHER = "gather"
-    """The fault fires at the start of a step, in the parameter all-gather of the distributed
-    optimizer. Megatron's loop rejects this phase."""
+    """On the frozen loop, it fires at the start of a step, in the parameter all-gather of the
+    distributed optimizer."""
     CHECKPOINT = "checkpoint"
-    """The fault fires in the first checkpoint save at or after `at_step`. The argument `during`
-    chooses the moment: `staging` (the default) when the worker starts to copy its state, `writing`
-    while its shard is being written, or `sealing` when the shard is written but the manifest is
-    not. On Megatron's loop, `staging` is before the save, `writing` is before the tracker file is
-    written, and `sealed` is after that. In a reduced-TP guest replica, the fault waits until the
-    replica is back at full TP."""
+    """In the first save at or after `at_step`. The argument `during` chooses the moment: `staging`
+    (the default) before the save, `writing` before the tracker file is written, or `sealed` after
+    that. In a guest, the fault waits until the replica is back at full TP.
+
+    On the frozen loop, `staging` is when the worker starts to copy its state, `writing` while its
+    shard is being written, and `sealing` when the shard is written but the manifest is not."""
     REBUILD = "rebuild"
-    """The fault fires in the first recovery at or after `at_step`, while process groups are
-    rebuilt. On Megatron's loop, it fires before the model is built, and `at_step: 0` includes the
-    job's first start."""
+    """In the first recovery at or after `at_step`, before the model is built. `at_step: 0` includes
+    the job's first start.
+
+    On the frozen loop, it fires in a recovery, while process groups are rebuilt."""
     RESHARD = "reshard"
-    """The fault fires in the first recovery at or after `at_step`, while the training state is
-    resharded. On Megatron's loop, it fires before the snapshot is loaded, and `at_step: 0` includes
-    the job's first start. In a reduced-TP guest replica, it fires before the guest connects to the
-    replicas at full TP."""
+    """In the first recovery at or after `at_step`, before the snapshot is loaded or a guest
+    connects to the full replicas. `at_step: 0` includes the job's first start.
+
+    On the frozen loop, it fires in a recovery, while the training state is resharded."""
     DISPATCH = "dispatch"
-    """The fault fires in the all-to-all that sends tokens to the experts of an expert-parallel
-    group. Megatron's loop rejects this phase."""
+    """On the frozen loop, it fires in the all-to-all that sends tokens to the experts of an
+    expert-parallel group."""
     KEYS = "keys"
-    """The fault fires while context parallelism gathers the keys and values of a sequence.
-    Megatron's loop rejects this phase."""
+    """On the frozen loop, it fires while context parallelism gathers the keys and values of a
+    sequence."""
     EVALUATION = "evaluation"
-    """The fault fires in the first evaluation at or after `at_step`. Only Megatron's loop has this
-    phase. In a reduced-TP guest replica, the fault waits until the replica is back at full TP."""
+    """In the first evaluation at or after `at_step`. In a guest, the fault waits until the replica
+    is back at full TP.
+
+    On the frozen loop, this phase is rejected."""
 
 
 class SaveMoment(StrEnum):
@@ -102,61 +107,73 @@ class FaultInjection(StrEnum):
 
     SIGKILL = "sigkill"
     """The target process is killed with SIGKILL. A killed key-value store restarts after 2 s, or
-    after the argument `seconds`. If the target is the checkpoint writer, the argument `during`
+    after the argument `seconds`.
+
+    On the frozen loop, the target can be the checkpoint writer, and the argument `during` then
     chooses the moment: `writing` (the default) or `sealing` (before the manifest is written)."""
     SIGSTOP = "sigstop"
     """The target process is stopped with SIGSTOP. A stopped controller, agent or store continues
-    after 2 s, or after the argument `seconds`. A checkpoint writer stays stopped until
-    `checkpoint.timeout_seconds` have passed, and takes `during` as for `sigkill`."""
+    after 2 s, or after the argument `seconds`.
+
+    On the frozen loop, a checkpoint writer stays stopped until `checkpoint.timeout_seconds` have
+    passed, and takes `during` as for `sigkill`."""
     EXIT = "exit"
     """The worker process exits with the status in the argument `code`, which is 1 by default."""
     RAISE = "raise"
     """The worker's training thread raises an exception."""
     SLOW = "slow"
-    """The worker becomes a straggler. With `seconds: 1`, it pauses once. With `factor: 1.3`, all
-    its work takes that many times as long until the fault is healed. On Megatron's loop, `factor`
-    slows only the forward passes."""
+    """The worker becomes a straggler. With `seconds: 1`, it pauses once. With `factor: 1.3`, its
+    forward passes take that many times as long until the fault is healed.
+
+    On the frozen loop, `factor` slows all of its work."""
     PARTITION = "partition"
     """The target node is cut off from the other nodes and the store. The partition ends at
     `heal_at_step` or after the argument `seconds`. Without either, it lasts for the rest of the
     run."""
     DISK_FULL = "disk_full"
-    """The disk is full. On Megatron's loop, the target is the component `checkpoints` or `journal`,
-    whose files cannot be written for `seconds`, or `count` times. On everstep's loop, the disk
-    fills up while the checkpoint writer is halfway through a shard. If the target is a node, that
-    happens in the next save to its local disk."""
+    """The disk is full. The target is the component `checkpoints` or `journal`, whose files cannot
+    be written for `seconds`, or `count` times.
+
+    On the frozen loop, the disk fills up while the checkpoint writer is halfway through a shard. If
+    the target is a node, that happens in the next save to its local disk."""
     DISK_SLOW = "disk_slow"
-    """The disk stalls for the required argument `seconds`. On Megatron's loop, the target is the
-    component `checkpoints` or `journal`, and with `count`, that many files each take so long to
-    open. On everstep's loop, the checkpoint writer pauses halfway through a shard."""
+    """The disk stalls for the required argument `seconds`. The target is the component
+    `checkpoints` or `journal`, and with `count`, that many files each take so long to open.
+
+    On the frozen loop, the checkpoint writer pauses halfway through a shard."""
     DISK_UNREADABLE = "disk_unreadable"
     """Reads of the component `checkpoints` fail with an I/O error for `seconds`, or `count` times.
-    The files stay intact. Only Megatron's loop has this kind."""
+    The files stay intact.
+
+    On the frozen loop, this kind is rejected."""
     TORN_FILE = "torn_file"
-    """A file of a complete checkpoint is truncated. The target is the checkpoint writer. Choose the
-    file with `file: manifest.json` or with `tensor: master.embedding.word_embeddings.weight`.
-    `everstep checkpoint ls` and `everstep checkpoint verify` show these names. Megatron's loop
-    rejects this kind."""
+    """On the frozen loop, a file of a complete checkpoint is truncated. The target is the
+    checkpoint writer. Choose the file with `file: manifest.json` or with
+    `tensor: master.embedding.word_embeddings.weight`. `everstep checkpoint ls` and
+    `everstep checkpoint verify` show these names."""
     BITFLIP = "bitflip"
-    """One bit of a worker's state flips between two steps, which simulates silent data corruption.
-    The argument `bit` is from 0 to 31, and `state` is `master` (the default), `first_moment`,
-    `second_moment` or `gradient`. On Megatron's loop, only a master weight can flip, and a
-    reduced-TP guest replica has none.
+    """One bit of a master weight flips between two iterations, which simulates silent data
+    corruption. The argument `bit` is from 0 to 31. A guest has no master weights.
 
     With `state: product`, the GPU fails its burn-in matmul test regardless of `at_step`, and `heal`
-    does not return it to the job. CPU workers run that test only with `health.burn_in=quick`.
+    does not return it to the job.
 
-    If the target is the checkpoint writer, one bit of a checkpoint flips, in a `file` or `tensor`
-    that you choose as for `torn_file`."""
+    On the frozen loop, `state` can also be `first_moment`, `second_moment` or `gradient`, and CPU
+    workers run the burn-in only with `health.burn_in=quick`. If the target is the checkpoint
+    writer, one bit of a checkpoint flips, in a `file` or `tensor` that you choose as for
+    `torn_file`."""
     NAN_LOSS = "nan_loss"
-    """One forward pass of the target GPU returns NaN. With `persistent: true`, every forward pass
-    does so until the GPU is removed. If the target is `samples`, those samples cause a NaN on any
-    GPU. On Megatron's loop, the NaN is injected before the script's loss function."""
+    """One forward pass of the target GPU returns NaN, before the script's loss function. With
+    `persistent: true`, every forward pass does so until the GPU is removed.
+
+    On the frozen loop, the target can be `samples`, which then cause a NaN on any GPU."""
     SPIKE = "spike"
-    """The gradients and the reported loss of the target GPU or samples are multiplied by the
-    required argument `factor`, such as 100. With `persistent: true`, this repeats until the GPU is
-    removed. On Megatron's loop, the output of the forward pass is multiplied before the script's
-    loss function."""
+    """The output of the target GPU's forward pass is multiplied by the required argument `factor`,
+    such as 100, before the script's loss function. With `persistent: true`, this repeats until the
+    GPU is removed.
+
+    On the frozen loop, the gradients and the reported loss of the target GPU or samples are
+    multiplied."""
     XID = "xid"
     """The GPU reports the XID error in the required argument `code`, such as 79. If the target is a
     node, an NVSwitch reports a fatal error, which removes the node."""
@@ -185,8 +202,8 @@ class FaultInjection(StrEnum):
     STUCK = "stuck"
     """The worker's training thread hangs, but does not hold Python's global interpreter lock."""
     SKIP_COLLECTIVE = "skip_collective"
-    """The worker skips its next all-reduce within its replica, which causes a hang. Megatron's loop
-    rejects this kind."""
+    """On the frozen loop, the worker skips its next all-reduce within its replica, which causes a
+    hang."""
 
 
 RECOVERY_PHASES: Final = (FaultPhase.REBUILD, FaultPhase.RESHARD)

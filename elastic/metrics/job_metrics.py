@@ -335,7 +335,7 @@ class JobMetrics:
             (
                 "replicas_unequal",
                 counted["replicas_differ"],
-                "Number of steps after which data-parallel replicas had different weights.",
+                "On the frozen loop, the number of steps after which replicas' weights differed.",
             ),
             (
                 "leader_changes",
@@ -535,9 +535,9 @@ class JobMetrics:
             whole, out = active.count(plan.ep_group_slots), active.count(0)
             ep_groups = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
             text = (
-                "Number of expert-parallel groups that have all their GPUs (state whole), run with "
-                "fewer (reduced) or are excluded (left_out). All are 0 in a job without "
-                "such groups."
+                "On the frozen loop, the number of expert-parallel groups that have all their GPUs "
+                "(state whole), run with fewer (reduced) or are excluded (left_out). All are 0 in "
+                "a job without such groups."
             )
             yield gauges("teams", text, "state", ep_groups)
 

@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from everstep.trainer.cli.options import refuse
+from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -25,13 +26,13 @@ RunDirOrLocation = Annotated[
 def list_checkpoints(where: RunDirOrLocation) -> None:
     """List checkpoints, newest first.
 
-    For a run directory, the command also lists the node-local checkpoints on this machine, and
-    shows how much of each is on other nodes. A checkpoint without a manifest is a save that is in
-    progress or was abandoned, and its job removes it.
-
     For Megatron's `--save` directory or one `iter_N` in it, the command shows each checkpoint's
     iteration, size and format, and whether its save finished. `latest` marks the checkpoint that
     Megatron's tracker file names. Snapshots that everstep wrote to disk are listed too.
+
+    On the frozen loop, a run directory's list includes the node-local checkpoints on this machine,
+    and shows how much of each is on other nodes. A checkpoint without a manifest is a save that is
+    in progress or was abandoned, and its job removes it.
     """
     from everstep.trainer.views import megatron_checkpoints as megatron
     from everstep.trainer.views.checkpoint_list import HEADINGS, locations_of, rows
@@ -95,7 +96,7 @@ def verify_checkpoints(where: RunDirOrLocation) -> None:
     raise typer.Exit(ExitCode.DIFFERENT if damaged else ExitCode.COMPLETED)
 
 
-@app.command("rm")
+@app.command("rm", rich_help_panel=FROZEN)
 def remove_checkpoints(
     where: RunDirOrLocation,
     names: Annotated[

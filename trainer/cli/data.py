@@ -14,6 +14,7 @@ import typer
 from everstep.elastic.config.paths import located
 from everstep.health.formatting import counted
 from everstep.trainer.cli.options import AsJson, refuse, refusing
+from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
@@ -182,7 +183,7 @@ def build(
     )
 
 
-@app.command()
+@app.command(rich_help_panel=FROZEN)
 def checksum(
     prefix: Prefix,
 ) -> None:
@@ -301,7 +302,7 @@ def batch(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show the datasets and documents that an iteration on Megatron's loop reads.
+    """Show the datasets and documents that an iteration reads.
 
     The job may be running or stopped, and the iteration may have been skipped or rolled back. The
     command needs the job's data and Megatron's cached indexes, but no GPU. `--json` has every

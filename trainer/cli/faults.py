@@ -52,8 +52,8 @@ def inject(
     component: Annotated[
         str | None,
         typer.Option(
-            help="Target a component: controller, agent (with --node), store, writer (of "
-            "checkpoints), job (all processes), checkpoints (the files under --save) or journal."
+            help="Target a component: controller, agent (with --node), store, job (all "
+            "processes), checkpoints (the files under --save) or journal."
         ),
     ] = None,
     phase: Annotated[
@@ -97,6 +97,8 @@ def inject(
 
     The exit code is 0 if the job accepted the fault or the GPUs are back, 2 if the command was
     refused, and 6 if a healed GPU got no worker in time.
+
+    On the frozen loop, `--component writer` targets the writer of checkpoints.
     """
     named = {"node": node, "component": component}
     target: dict[str, Any] = {name: value for name, value in named.items() if value is not None}
@@ -185,11 +187,13 @@ def chaos(
 
     Each kind is drawn once before any repeats. Kinds that the job cannot survive by design are
     skipped, such as the loss of a node in a job with a single expert-parallel group. A bitflip
-    fires in a step in which replicas are compared. On Megatron's loop, a job that already lacks
-    GPUs gets faults too. Ctrl-C stops the command and prints the report so far.
+    fires in a step in which replicas are compared. A job that already lacks GPUs gets faults too.
+    Ctrl-C stops the command and prints the report so far.
 
     The exit code is 1 if a fault was not detected, a committed step was lost, a process was left
     running, or the job did not recover. It is 2 if the command was refused.
+
+    On the frozen loop, a job gets faults only while it has all its GPUs.
     """
     from everstep.elastic.faults.campaign import PRESETS
     from everstep.trainer.launch.loops import loop_of

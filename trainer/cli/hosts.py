@@ -274,7 +274,7 @@ def slurm(
         Path | None,
         typer.Option(
             help="The run directory, which all nodes must see. The default is runs/NAME for the "
-            "job file NAME.yaml. On Megatron's loop, a directory whose run has a different --save "
+            "job file NAME.yaml. A directory whose run has a different --save "
             "is rejected."
         ),
     ] = None,

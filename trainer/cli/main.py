@@ -120,10 +120,9 @@ def compare(
         typer.Option(help="The largest difference between two losses that still counts as equal."),
     ] = 0.0,
 ) -> None:
-    """Compare the losses, samples, weights and settings of two runs, step by step.
+    """Compare the losses, samples and settings of two runs, step by step.
 
-    A run that started from a checkpoint is compared from its first step. Megatron's loop records no
-    digests of the weights, so they are compared only on everstep's loop.
+    A run that started from a checkpoint is compared from its first step.
 
     With train.batch_tolerance, the runs' batches can differ in size. Each step is then compared
     with the other run's step that trained on the sample in the middle of its batch, and the samples
@@ -131,6 +130,8 @@ def compare(
 
     The exit code is 1 if losses differ by more than `--tolerance`, or if the samples or the numbers
     of steps differ.
+
+    On the frozen loop, digests of the weights are compared too.
     """
     from everstep.trainer.views.compare import compare_runs, render
 
@@ -180,14 +181,15 @@ def status(
 
     Rates are averaged over up to 50 steps since the last recovery, and exclude validation time. The
     gradient norm is measured before clipping, and the remaining time assumes no further failures.
-    On everstep's loop, a replica is named as the slowest if it was so in at least 80% of those
-    steps, among replicas with the same TP degree and local batch. Waiting for data is shown once it
-    takes 1% of the step time. After `everstep scale`, the status shows the requested size, and a
-    job that has all GPUs of its current size is healthy.
+    Waiting for data is shown once it takes 1% of the step time. After `everstep scale`, the status
+    shows the requested size, and a job that has all GPUs of its current size is healthy.
 
     The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
     recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or
     was interrupted, and 4 if the job is silent but has not ended.
+
+    On the frozen loop, a replica is named as the slowest if it was so in at least 80% of the
+    averaged steps, among replicas with the same TP degree and local batch.
     """
     import msgspec
 
@@ -322,7 +324,7 @@ checkpoint.command()(export)
 app.add_typer(model, name="model", help="Check that a model can be trained with uneven shards.")
 app.add_typer(data, name="data", help="Tokenize text into datasets, and inspect them.")
 app.add_typer(health, name="health", help="Test this host's GPUs, and list bad nodes.")
-app.add_typer(checkpoint, name="checkpoint", help="List, verify, export and remove checkpoints.")
+app.add_typer(checkpoint, name="checkpoint", help="List, verify and export checkpoints.")
 
 
 class Loop(StrEnum):
@@ -336,7 +338,7 @@ class Loop(StrEnum):
 def show_config(
     loop: Annotated[
         Loop | None,
-        typer.Option(help="List only what you can set on this training loop, with its defaults."),
+        typer.Option(help="`megatron` lists only what a Megatron job can set, with its defaults."),
     ] = None,
     schema: Annotated[
         bool, typer.Option("--schema", help="Print a JSON Schema for editors instead.")
@@ -344,15 +346,16 @@ def show_config(
 ) -> None:
     """List the settings for `--set` and job files, with defaults and allowed values.
 
-    For a Megatron script, run `everstep config --loop megatron`. The full list also has the
-    settings of everstep's own training loop. It says which loop each belongs to, and which of
-    Megatron's flags to use instead.
+    For a Megatron script, run `everstep config --loop megatron`.
 
-    In a pipe, each setting is one line, so you can search them: `everstep config | grep lease`
+    In a pipe, each setting is one line, so you can search them with grep.
 
     To have an editor complete and check a job file, run `everstep config --schema >
     everstep.schema.json` in the file's directory, and make `# yaml-language-server:
     $schema=everstep.schema.json` the file's first line.
+
+    On the frozen loop, run `everstep config --loop everstep`. Without `--loop`, the list has all
+    settings with that loop's defaults, and says what differs for a Megatron job.
     """
     import json
 

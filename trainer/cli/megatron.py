@@ -24,6 +24,7 @@ from everstep.trainer.cli.options import (
 )
 from everstep.trainer.cli.run import run_and_exit
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
+from everstep.trainer.config.frozen_notes import FROZEN
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
@@ -73,7 +74,7 @@ DryRun = Annotated[
     bool,
     typer.Option(
         "--dry-run",
-        help="Print the job file, the chosen loop, the level of protection and the cost of a lost "
+        help="Print the job file, the level of protection and the cost of a lost "
         "GPU, without training. "
         "The dry run assumes that the job will have GPUs, but needs none itself.",
     ),
@@ -81,10 +82,11 @@ DryRun = Annotated[
 WhichLoop = Annotated[
     Loop,
     typer.Option(
+        rich_help_panel=FROZEN,
         help="The training loop. `megatron` is Megatron's own loop, which needs GPUs and supports "
-        "all of Megatron's flags and checkpoints. `everstep` is everstep's loop, which also runs "
+        "all of Megatron's flags and checkpoints. `everstep` is the frozen loop, which also runs "
         "on CPUs. With `auto`, a run stays on the loop that it began on, and a new run gets "
-        "Megatron's loop unless only everstep's loop can run the command."
+        "Megatron's loop unless only the frozen loop can run the command.",
     ),
 ]
 
@@ -117,11 +119,11 @@ def megatron(
     --num-layers ...`. The options below, and torchrun's own options, come before the script. To
     resume the job, repeat the command.
 
-    On GPUs, the job runs Megatron's own training loop. It is stock Megatron while nothing fails,
-    and it recovers from snapshots in host memory. `--set cluster.spare_devices=N` keeps N of the
-    GPUs as spares. Without a spare, a data-parallel replica that loses a GPU continues on its other
-    GPUs, or is dropped. A command that does not call Megatron's `pretrain` is only restarted. The
-    start names the job's level of protection, and what would raise it.
+    The job is stock Megatron while nothing fails, and it recovers from snapshots in host memory.
+    `--set cluster.spare_devices=N` keeps N of the GPUs as spares. Without a spare, a data-parallel
+    replica that loses a GPU continues on its other GPUs, or is dropped. A command that does not
+    call Megatron's `pretrain` is only restarted. The start names the job's level of protection, and
+    what would raise it.
 
     A multi-node job needs a `--run-dir` that all nodes see. Give `--nnodes`, `--node-rank` and
     `--master-addr` on each node, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
 if TYPE_CHECKING:
@@ -38,13 +39,14 @@ Overrides = Annotated[
         "--set",
         metavar="KEY=VALUE",
         help="Override a setting, as in cluster.spare_devices=1. You can repeat this option. "
-        "`everstep config` lists the settings.",
+        "`everstep config --loop megatron` lists the settings.",
     ),
 ]
 NewStage = Annotated[
     bool,
     typer.Option(
         "--new-stage",
+        rich_help_panel=FROZEN,
         help="When resuming, confirm that a changed dataset, batch size, sequence length, rotary "
         "base or learning rate begins a new training stage.",
     ),

@@ -6,13 +6,15 @@ from typing import Any, Final
 
 from typer.core import TyperCommand, TyperGroup
 
+from everstep.trainer.config.frozen_notes import FROZEN, split_note
+
 GROUPS: Final = {
     "Start training": {
         "megatron": "Run your Megatron script, unchanged, in place of torchrun.",
         "verify": "Check that your script recovers correctly, on your GPUs.",
         "demo": "Watch a small job survive failures. It needs no GPU.",
         "run": "Run a job file (YAML) on this machine.",
-        "config": "List the settings, and the loop that each belongs to.",
+        "config": "List the settings for `--set` and job files.",
     },
     "Monitor a job": {
         "status": "Show a job's progress, throughput, failures and stragglers.",
@@ -42,10 +44,10 @@ GROUPS: Final = {
     },
     "Work with data and checkpoints": {
         "data": "Tokenize text into datasets, and inspect them.",
-        "checkpoint": "List, verify, export and remove checkpoints.",
+        "checkpoint": "List, verify and export checkpoints.",
         "sample": "Generate text from a checkpoint, on the CPU.",
     },
-    "Only for everstep's own training loop": {
+    FROZEN: {
         "init": "Write a small job file that trains without a script.",
         "script": "Run a script that calls `everstep.train`.",
         "model": "Check that a model trains correctly with uneven shards.",
@@ -63,6 +65,15 @@ class GroupedCommands(TyperGroup):
             for name, summary in summaries.items():
                 command = commands[name]
                 command.rich_help_panel, command.short_help = title, summary
+                _move_notes_last(command)
                 self.add_command(command, name)
         missing = commands.keys() - self.commands.keys()
         assert not missing, f"Add {missing} to GROUPS."
+
+
+def _move_notes_last(command: Any) -> None:
+    """Print the note on the frozen loop below the options, also in subcommands."""
+    command.help, note = split_note(command.help or "")
+    command.epilog = note or command.epilog
+    for subcommand in getattr(command, "commands", {}).values():
+        _move_notes_last(subcommand)

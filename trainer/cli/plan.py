@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refuse, refusing
+from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
 
@@ -33,7 +34,8 @@ def plan(
     seeds: Annotated[int, typer.Option(min=1, help="The number of random trials for --lose.")] = 20,
     overrides: Overrides = None,
     svg: Annotated[
-        Path | None, typer.Option(help="Also draw the layouts into this SVG file.")
+        Path | None,
+        typer.Option(help="Also draw the layouts into this SVG file.", rich_help_panel=FROZEN),
     ] = None,
     gpu_memory: Annotated[
         float | None,
@@ -41,6 +43,7 @@ def plan(
             min=1e-6,
             max=1e6,
             metavar="GB",
+            rich_help_panel=FROZEN,
             help="Check each training stage against this total memory of one GPU, and suggest "
             "settings that would make the stage fit. The estimate covers weights, gradients, "
             "optimizer state and activations (Korthikanti et al. 2022, with fused kernels), at "
@@ -52,12 +55,14 @@ def plan(
 ) -> None:
     """Preview how a job would continue after losing GPUs, without running it.
 
-    The command shows the new shard layout, the state that would move, the split of the batch and
-    the expected throughput. The bytes that optimizer shards move are estimates. With train.stages
-    or `--gpu-memory`, it also lists the training stages and checks the memory of each.
+    The command shows the new layout, the split of the batch and the expected throughput.
 
     The exit code is 0 if the job would continue, 2 if the command was refused, and 3 if the job
-    would halt, wait for GPUs or exceed `--gpu-memory`.
+    would halt or wait for GPUs.
+
+    On the frozen loop, it also shows the state that would move, which is an estimate for optimizer
+    shards. With train.stages or `--gpu-memory`, it checks the memory of each training stage, and
+    exits with 3 if one exceeds `--gpu-memory`.
     """
     from everstep.elastic.planning.own_loop.forecast import Plans, failed_coordinates, forecast
     from everstep.elastic.protocol.plan import NoPlan

@@ -41,7 +41,7 @@ def profile(
         ),
     ] = None,
 ) -> None:
-    """Record a torch profiler trace of the next steps of a running job, on either loop.
+    """Record a torch profiler trace of the next steps of a running job.
 
     Each rank writes its CPU operators and CUDA kernels to
     `RUN_DIR/logs/profile-STEP-ID/rank-N.pt.trace.json.gz`, which Perfetto opens. If the hosts do

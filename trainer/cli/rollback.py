@@ -38,7 +38,7 @@ def rollback(
         ),
     ] = None,
 ) -> None:
-    """Return a job on Megatron's loop to an earlier iteration, and optionally skip bad batches.
+    """Return a job to an earlier iteration, and optionally skip bad batches.
 
     After a loss spike at iteration 4100, run `everstep rollback RUN_DIR --to 4000 --skip
     4001-4200`. A running job rolls back after its current step, and the command waits until it

@@ -17,6 +17,7 @@ from everstep.trainer.cli.options import (
     run_dir_or_new,
     with_new_stage,
 )
+from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ def run(
         int | None,
         typer.Option(
             metavar="STEP",
+            rich_help_panel=FROZEN,
             help="Roll back to the checkpoint of this step, which `everstep checkpoint ls` lists. "
             "If you repeat the command later, it resumes without rolling back again.",
         ),
@@ -53,22 +55,22 @@ def run(
     ] = False,
     new_stage: NewStage = False,
 ) -> None:
-    """Run a job on this machine, with one worker process per GPU, or on CPUs.
+    """Run a job file on this machine, with one worker process per GPU.
 
-    For example: `everstep run job.yaml --set train.steps=200 --run-dir runs/mine`
+    For example: `everstep run job.yaml --run-dir runs/mine`. `everstep megatron --dry-run` prints
+    the job file of a script.
 
-    If `--run-dir` already has a run, the job resumes from its latest checkpoint, no matter how the
-    run ended. You may change settings that would not have affected the completed steps. A different
-    dataset, batch size or learning rate begins a new training stage, which you confirm with
-    `--new-stage`.
+    If `--run-dir` already has a run, the job resumes, no matter how the run ended.
 
-    On Ctrl-C, SIGTERM, SIGUSR1 or SIGUSR2, the job finishes its step, saves a checkpoint within
-    checkpoint.grace_seconds, and ends. A second signal ends it at once. Closing the terminal does
-    not end the job.
+    On Ctrl-C, SIGTERM, SIGUSR1 or SIGUSR2, the job saves within checkpoint.grace_seconds, and ends.
+    A second signal ends it at once. Closing the terminal does not end the job.
 
     The exit code is 0 if the job completed, 2 if it was refused, 3 if it halted, and 4 if it
     failed. A job that was stopped early exits with 18 if it saved a checkpoint, and with 130
     otherwise.
+
+    On the frozen loop, a job also runs on CPUs, and a resume may change settings that would not
+    have affected the completed steps. Other changes need `--new-stage`.
     """
     from everstep.trainer.launch.written_job import Use
 

@@ -113,7 +113,7 @@ def simulate(
         float | None,
         Option(
             help="The number of seconds between checkpoints.",
-            show_default="the job's for Megatron's loop and torchrun, otherwise Daly's optimum",
+            show_default="the job's for everstep and torchrun, otherwise Daly's optimum",
         ),
     ] = None,
     cost: Annotated[

@@ -9,6 +9,7 @@ from uuid import uuid4
 import typer
 
 from everstep.trainer.cli.options import refusing
+from everstep.trainer.config.frozen_notes import FROZEN
 
 
 def update(
@@ -19,7 +20,7 @@ def update(
         list[str] | None,
         typer.Argument(
             metavar="[-- FLAGS]",
-            help="New flags for the script, on Megatron's loop. Each flag is added, or replaces "
+            help="New flags for the script. Each flag is added, or replaces "
             "the flag of the same name.",
             show_default=False,
         ),
@@ -29,10 +30,7 @@ def update(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="Change a setting. On everstep's loop, you can change data.path, data.blend, "
-            "model.rotary_base, train.seq_length, train.global_batch_size, the settings of the "
-            "learning-rate schedule, and the train.stages that have not begun. On Megatron's loop, "
-            "you can change script.path, parallel.min_replicas, megatron.damaged_replicas, "
+            help="Change script.path, parallel.min_replicas, megatron.damaged_replicas, "
             "megatron.max_snapshot_overhead, megatron.network_gbps and train.batch_tolerance.",
         ),
     ] = None,
@@ -40,7 +38,8 @@ def update(
         Path | None,
         typer.Option(
             "--file",
-            help="Take the changes from this edited job file, on everstep's loop.",
+            help="Take the changes from this edited job file.",
+            rich_help_panel=FROZEN,
             show_default=False,
         ),
     ] = None,
@@ -63,15 +62,16 @@ def update(
     One worker checks the change while the job trains. If the first steps with the change fail, the
     job returns to its old settings. A run that is stopped and resumed keeps its updates.
 
-    On everstep's loop, run `everstep update RUN_DIR --set train.learning_rate=1e-4`. The change
-    begins a new training stage at the next step, and no worker restarts.
-
-    On Megatron's loop, run `everstep update RUN_DIR -- --lr 1e-4`. The job also picks up edits to
-    its script and modules, and the command prints their diff. The check runs the new command on a
-    CPU up to its call of `pretrain`. The ranks then restart from their snapshots in host memory.
+    For example: `everstep update RUN_DIR -- --lr 1e-4`. The job also picks up edits to its script
+    and modules, and the command prints their diff. The check runs the new command on a CPU up to
+    its call of `pretrain`. The ranks then restart from their snapshots in host memory.
 
     The exit code is 0 if the update was applied or changed nothing, 2 if it was refused, and 4 if
     the job reverted it or ended first.
+
+    On the frozen loop, `--set` changes data.path, data.blend, model.rotary_base, train.seq_length,
+    train.global_batch_size, the settings of the learning-rate schedule, and the train.stages that
+    have not begun. That begins a new training stage at the next step, and no worker restarts.
     """
     from everstep.elastic.protocol.updates import UpdateRequested
     from everstep.trainer.operations.running_job import RunningJob

@@ -191,7 +191,7 @@ class ModuleConfig(Settings):
 
 
 class MegatronConfig(Settings):
-    """The settings of a job on Megatron's loop (docs/failures.md).
+    """The settings of a job on Megatron's loop (docs/fewer-replicas.md).
 
     You may set `protection`, `recovery`, `snapshots`, `max_snapshot_overhead`, `damaged_replicas`,
     `network_gbps` and `resume_arguments`. `everstep megatron` derives the others from the script's

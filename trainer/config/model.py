@@ -154,8 +154,8 @@ class ModelConfig(Settings):
     value is looked up by the GPU's name (docs/throughput.md), and unknown GPUs and CPUs report no
     MFU.
 
-    To estimate the speed of a replica that lost a GPU on Megatron's loop, everstep assumes that a
-    GPU sustains 40 % of this value, or of an H100's 989e12 if it is not set."""
+    To estimate the speed of a replica that lost a GPU, everstep assumes that a GPU sustains 40 % of
+    this value, or of an H100's 989e12 if it is not set."""
 
     @property
     def query_groups(self) -> int:

@@ -115,9 +115,10 @@ class DataConfig(Settings):
     """Global batches to skip, such as those that caused a loss spike. They are numbered from 0 in
     the order of the data. A rollback can skip more batches, in addition to these.
 
-    On Megatron's loop, a skipped batch uses up its iteration, as with `--iterations-to-skip`, so
-    batch N is iteration N + 1 of Megatron's log. On everstep's loop, each step takes the next batch
-    that is not skipped."""
+    A skipped batch uses up its iteration, as with `--iterations-to-skip`, so batch N is iteration N
+    + 1 of Megatron's log.
+
+    On the frozen loop, each step instead takes the next batch that is not skipped."""
 
     @model_validator(mode="after")
     def _path_means_text(self) -> Self:
@@ -229,19 +230,18 @@ class TrainConfig(Settings):
     any restart.
 
     Samples keep their order, none is skipped or repeated, and the learning-rate schedule counts
-    samples. No samples are deferred during train.batch_ramp. With a value above 0, steps.jsonl gets
-    the field `first_sample`.
+    samples. No samples are deferred during a batch ramp. With a value above 0, steps.jsonl gets the
+    field `first_sample`.
 
-    On Megatron's loop, a step defers whole microbatches, and other steps are up to this fraction
-    larger to catch up. `everstep update` can change this setting. Some flags rule it out
-    (megatron.why_exact_batch).
+    A step defers whole microbatches, and other steps are up to this fraction larger to catch up.
+    `everstep update` can change this setting. Some flags rule it out (megatron.why_exact_batch).
 
-    everstep's loop does not catch up, so it can end this fraction short of its samples and of its
-    schedule.
+    On the frozen loop, a job does not catch up, so it can end this fraction short of its samples
+    and of its schedule.
 
-    On everstep's loop, a job that lost GPUs during the ramp begins to defer once the batch has been
-    rebalanced from measured step times. A rollback that skips data skips whole steps, so it may
-    skip up to one extra batch. Plans also get `first_sample`, and checkpoints `next_sample`."""
+    A job that lost GPUs during the ramp begins to defer once the batch has been rebalanced from
+    measured step times. A rollback that skips data skips whole steps, so it may skip up to one
+    extra batch. Plans also get `first_sample`, and checkpoints `next_sample`."""
     micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
     """Number of samples in one forward pass of a replica. A replica's last microbatch may be
     smaller."""

@@ -15,20 +15,23 @@ from functools import cache, partial
 from typing import Any, Final
 
 from everstep.trainer.config.aliases import ALIASES
+from everstep.trainer.config.frozen_notes import FROZEN, split_note
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.scopes import SETTABLE, Scope, scope_of
+from everstep.trainer.config.scopes import SETTABLE, Kind, Scope, scope_of
 
 Schema = Mapping[str, Any]
 SEPARATED: Final = 10**15
 """The size from which a setting's limit is printed as a power instead of in digits with commas."""
 INDENT: Final = "    "
-_MEGATRON_DEFAULTS: Final = {
+FOR_USERS: Final = "Settings of a Megatron job"
+RECORDED: Final = "Filled in by everstep"
+_MEGATRON_DEFAULTS: Final[dict[str, object]] = {
     f"{section}.{key}": value
     for section, defaults in (("health", HEALTH), ("checkpoint", CHECKPOINT))
     for key, value in defaults.items()
     if not scope_of(f"{section}.{key}").is_ignored
-}
+} | {"checkpoint.every_seconds": None}  # The script's --save-interval takes its place.
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +54,15 @@ class Setting:
     def scope(self) -> Scope:
         """The training loops to which the setting applies."""
         return scope_of(self.name)
+
+    @property
+    def part(self) -> str:
+        """The title under which the setting is listed."""
+        if self.scope.kind is Kind.RECORDED:
+            return RECORDED
+        if self.scope.kind in SETTABLE["megatron"] and split_note(self.meaning).general:
+            return FOR_USERS
+        return FROZEN
 
     @property
     def label(self) -> str:
@@ -96,27 +108,43 @@ def describe(width: int | None, loop: str | None = None) -> str:
     """List the settings with default, meaning and bounds, one per line or wrapped to `width`.
 
     Given a `loop`, the list has only what a user can set there, with that loop's defaults.
-    Otherwise, it has all settings, and says which loop each belongs to.
+    Otherwise, it has all settings, with the frozen loop's last, and says where each applies.
     """
     lines: list[str] = []
-    for setting in with_entries():
-        if loop and setting.scope.kind not in SETTABLE[loop]:
-            continue
-        of_loop = setting.megatron_default if loop == "megatron" else None
-        label = "" if loop else f" {setting.label}"
-        alias = f" Alias: {setting.alias}." if setting.alias else ""
-        head = f"{setting.name}: {of_loop or setting.default}"
-        meaning = " ".join(setting.meaning.split())
-        details = f"{alias} Allowed: {setting.allowed}."
-        if width is None:
-            lines.append(f"{head}  {meaning}{label}{details}")
-            continue
-        # Flags and the entries of a list must not break at their hyphens.
-        wrap = partial(textwrap.wrap, width=width, subsequent_indent=INDENT, break_on_hyphens=False)
-        lines += wrap(head)
-        lines += wrap(label.lstrip(), initial_indent=INDENT)
-        lines += wrap(meaning + details, initial_indent=INDENT)
-    return "\n".join(lines)
+    if loop == "megatron":
+        settings = [each for each in with_entries() if each.part == FOR_USERS]
+    else:
+        settings = [
+            each for each in with_entries() if not loop or each.scope.kind in SETTABLE[loop]
+        ]
+    for part in (FOR_USERS, RECORDED, FROZEN):
+        if width and not loop:
+            lines += ["", f"# {part}", ""]
+        for setting in settings:
+            if setting.part == part:
+                lines += _lines(setting, width, loop)
+    return "\n".join(lines).lstrip()
+
+
+def _lines(setting: Setting, width: int | None, loop: str | None) -> list[str]:
+    """Return one setting's lines in the list of `describe`."""
+    default, meaning = setting.default, setting.meaning
+    if loop == "megatron":
+        default, meaning = setting.megatron_default or default, split_note(meaning).general
+    label = "" if loop else f" {setting.label}"
+    alias = f" Alias: {setting.alias}." if setting.alias else ""
+    head = f"{setting.name}: {default}"
+    meaning = " ".join(meaning.split())
+    details = f"{alias} Allowed: {setting.allowed}."
+    if width is None:
+        return [f"{head}  {meaning}{label}{details}"]
+    # Flags and the entries of a list must not break at their hyphens.
+    wrap = partial(textwrap.wrap, width=width, subsequent_indent=INDENT, break_on_hyphens=False)
+    return [
+        *wrap(head),
+        *wrap(label.lstrip(), initial_indent=INDENT),
+        *wrap(meaning + details, initial_indent=INDENT),
+    ]
 
 
 def schema_at(place: Sequence[str | int]) -> Schema | None:

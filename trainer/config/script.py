@@ -124,12 +124,14 @@ class ScriptConfig(Settings):
     """World size for which the script's arguments are validated. 0 means the size of one replica.
     """
     loop: Literal["everstep", "megatron"] = "everstep"
-    """Training loop that runs the script. `megatron` runs the script's own call of `pretrain`, with
-    snapshots of its state in host memory. `everstep` runs everstep's loop with the script's
-    model, data and loss."""
+    """Write `megatron` here in the job file of a Megatron script, as a dry run does. The job then
+    runs the script's own call of `pretrain`.
+
+    On the frozen loop, the value is `everstep`, which takes only the script's model, data and
+    loss."""
     fallback: bool = False
-    """Let a job for Megatron's loop fall back to everstep's loop when only everstep's loop can run
-    it, such as on CPUs. A dry run without `--loop` turns this on, and it applies only in a job file
+    """On the frozen loop, run a job file with `loop: megatron` if only that loop can run it, such
+    as on CPUs. A dry run without `--loop` turns this on, and it applies only in a job file
     (docs/own-loop/index.md)."""
     calls_pretrain: bool | None = None
     """On everstep's loop, whether the script calls Megatron's `pretrain` instead of

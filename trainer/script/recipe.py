@@ -51,9 +51,10 @@ def train(
     you start with ``everstep script``. Each worker runs the script up to this call, which does not
     return.
 
-    `config` is a dict with the sections of a job file (docs/settings.md).
+    `config` is a dict with the sections of a job file (docs/own-loop/job-files.md).
 
-    ``model()`` is a model provider (docs/own-loop/models.md). Omit it if `config` defines the model, for example with ``model.hf``.
+    ``model()`` is a model provider (docs/own-loop/models.md). Omit it if `config` defines the
+    model, as with ``model.hf``.
 
     ``data()`` and ``valid()`` return the training and validation data sets, which need ``__len__``
     and ``__getitem__``. Steps take the samples in order, and start over at the end of the data set.

@@ -20,9 +20,9 @@ watchers: list[Callable[[str], None]] = []
 
 
 def register_state(name: str, stateful: Stateful) -> None:
-    """Add an object to the in-memory snapshots of a job on Megatron's loop. Use this for state
-    outside the state dicts of the model, the optimizer and the scheduler, such as a moving average
-    of the weights or a curriculum. Under torchrun and on everstep's own loop, it has no effect.
+    """Add an object to the in-memory snapshots of a job. Use this for state outside the state dicts
+    of the model, the optimizer and the scheduler, such as a moving average of the weights or a
+    curriculum. Under torchrun, it has no effect.
 
     Call it on every rank that has the object, at any time after the object is initialized. `name`
     must be the same at every start. A second object with that name raises a ValueError, and one

@@ -1,4 +1,4 @@
-"""Journal entries about checkpoints and the snapshots of Megatron's loop."""
+"""Journal entries about checkpoints and snapshots."""
 
 from msgspec import UNSET, UnsetType
 
@@ -23,11 +23,11 @@ class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint")
     stall_seconds: float | UnsetType = UNSET
     """The time for which the save blocked training. Absent if `seconds` is absent."""
     blocked_seconds: float | UnsetType = UNSET
-    """The time for which the save blocked Megatron's loop. The next step has it as `save_seconds`
-    too, unless a failure comes between them."""
+    """The time for which the save blocked training. The next step has it as `save_seconds` too,
+    unless a failure comes between them."""
     replaces: tuple[int, ...] | UnsetType = UNSET
-    """The earlier steps whose saves on Megatron's loop failed or were interrupted. This checkpoint
-    is kept for as long as theirs would have been."""
+    """The earlier steps whose saves failed or were interrupted. This checkpoint is kept for as long
+    as theirs would have been."""
 
 
 class CheckpointIntervalEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint_interval"):

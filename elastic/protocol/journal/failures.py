@@ -73,10 +73,10 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     generation: int
     """The generation number of the plan."""
     step: int
-    """The first step that was not committed. On Megatron's loop, the ranks may be in the next."""
+    """The first step that was not committed. The ranks may be in the next."""
     kind: str
-    """`memory`, `assert` (a device-side assert), `crash`, `hang` or `connection`. On Megatron's
-    loop also `exception`, `storage`, `mismatch` (of collectives) or `result` (a NaN)."""
+    """`memory`, `assert` (a device-side assert), `crash`, `hang`, `connection`, `exception`,
+    `storage`, `mismatch` (of collectives) or `result` (a NaN)."""
     error: str
     """The error that came first, without those that it caused on other ranks."""
     member: str | None
@@ -86,19 +86,19 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     detected_at: float
     """The time at which the error was detected."""
     devices: Sequence[str]
-    """The GPUs that had this kind of error. Megatron's loop lists none if there are over 256."""
+    """The GPUs that had this kind of error. None are listed if there are over 256."""
     gpus: int
     """The number of GPUs that the plan used."""
     missing_gpus: int
     """The number of GPUs that the plan lacked."""
     had_guests: bool
-    """Whether the plan had reduced-TP replicas on Megatron's loop."""
+    """Whether the plan had reduced-TP replicas."""
     microbatch_group: int = 0
     """The plan's microbatch group in an interleaved pipeline, or 0 for the script's own."""
 
 
 class RetryEntry(JournalEntry, frozen=True, kw_only=True, tag="retry"):
-    """A job on Megatron's loop keeps failing, and retries after a pause or without a suspect."""
+    """A job keeps failing, and retries after a pause or without a suspect."""
 
     generation: int
     """The generation number of the plan that failed."""
@@ -116,8 +116,7 @@ class RetryEntry(JournalEntry, frozen=True, kw_only=True, tag="retry"):
 
 
 class BansEntry(JournalEntry, frozen=True, kw_only=True, tag="bans"):
-    """The things that a job on Megatron's loop does without have changed. A new leader repeats
-    the entry."""
+    """The things that a job does without have changed. A new leader repeats the entry."""
 
     bans: Sequence[Ban]
     """All bans that are now in force."""
@@ -135,7 +134,7 @@ class WorkerStack(Struct, frozen=True, kw_only=True):
 class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     """Training hangs, and the workers that cause the hang were identified.
 
-    On Megatron's loop, the ranks of reduced-TP replicas are numbered after Megatron's ranks.
+    The ranks of reduced-TP replicas are numbered after Megatron's ranks.
     """
 
     cause: str

@@ -20,10 +20,12 @@ class StartEntry(JournalEntry, frozen=True, kw_only=True, tag="start"):
     booted_at: float | UnsetType = UNSET
     """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
-    """`megatron` on Megatron's loop. Absent on everstep's loop."""
+    """The value `megatron`.
+
+    On the frozen loop, it is absent."""
     obstacles: Mapping[str, str] | UnsetType = UNSET
-    """On Megatron's loop, why the job has no `hooks`, `snapshots`, `fewer_replicas` or
-    `reduced_tp`. The level of protection follows from these reasons."""
+    """Why the job has no `hooks`, `snapshots`, `fewer_replicas` or `reduced_tp`. The level of
+    protection follows from these reasons."""
     settings: Mapping[str, Any] | UnsetType = UNSET
     """The settings that determine the training result. A resumed job is compared with them."""
     code: Mapping[str, str] | UnsetType = UNSET
@@ -40,10 +42,12 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     booted_at: float | UnsetType = UNSET
     """The boot time of the host whose clock provides the job's timestamps."""
     loop: str | UnsetType = UNSET
-    """`megatron` on Megatron's loop. Absent on everstep's loop."""
+    """The value `megatron`.
+
+    On the frozen loop, it is absent."""
     obstacles: Mapping[str, str] | UnsetType = UNSET
-    """On Megatron's loop, why the job has no `hooks`, `snapshots`, `fewer_replicas` or
-    `reduced_tp`. The level of protection follows from these reasons."""
+    """Why the job has no `hooks`, `snapshots`, `fewer_replicas` or `reduced_tp`. The level of
+    protection follows from these reasons."""
     committed_steps: int | UnsetType = UNSET
     """The number of steps that the run had committed before this start."""
     checkpoint: str | UnsetType | None = UNSET
@@ -55,10 +59,9 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     changed_code: Sequence[str] | UnsetType = UNSET
     """The user's source files that changed since the last start."""
     update: Mapping[str, Any] | UnsetType = UNSET
-    """The `id` and `settings` of an earlier `everstep update` that still applies, on Megatron's
-    loop."""
+    """The `id` and `settings` of an earlier `everstep update` that still applies."""
     stages: Mapping[str, Any] | UnsetType = UNSET
-    """The run's training stages (`train.stages`) as recorded at this start, on everstep's loop."""
+    """On the frozen loop, the run's training stages (`train.stages`) as recorded at this start."""
 
 
 class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_ready"):
@@ -191,7 +194,7 @@ class SnapshotAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapsho
 class LastCheckpointAwaitedEntry(
     JournalEntry, frozen=True, kw_only=True, tag="last_checkpoint_awaited"
 ):
-    """The job is ending, and waits for its last checkpoint to be written."""
+    """On the frozen loop, the job is ending, and waits for its last checkpoint."""
 
     reason: str
     """The reason why the job ends."""

@@ -30,7 +30,7 @@ class Journaled:
             dict
         )
         self._untrained: list[TakenBackEntry] | None = None
-        """The rollbacks since a restart on Megatron's loop, or None once the job has trained."""
+        """The rollbacks since a restart, or None once the job has trained."""
         for entry in entries:
             self.add(entry)
 

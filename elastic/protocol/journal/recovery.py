@@ -38,7 +38,7 @@ class AlternativeAction(Struct, frozen=True, kw_only=True):
 
 
 class PlannedGuest(Struct, frozen=True, kw_only=True):
-    """A replica, or a group of replicas, that trains on fewer GPUs on Megatron's loop."""
+    """A replica, or a group of replicas, that trains on fewer GPUs."""
 
     replicas: Sequence[int]
     """The numbers of the replicas that form this reduced-TP guest."""
@@ -72,8 +72,8 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     redone: bool
     """Whether a step was interrupted and is run again."""
     kept_samples: int
-    """The number of samples of the interrupted step whose gradients are reused instead of computed
-    again, on everstep's loop."""
+    """On the frozen loop, the number of samples of the interrupted step whose gradients are reused
+    instead of computed again."""
     redone_samples: int
     """The number of samples of the interrupted step that are computed again."""
     lost_steps: int
@@ -106,34 +106,35 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
     holders: Sequence[Sequence[int]] | UnsetType = UNSET
     """The replicas that hold each shard of the distributed optimizer, with the owner first."""
     ep_groups: Sequence[int] | UnsetType = field(default=UNSET, name="teams")
-    """The number of active GPUs of each expert-parallel group in one pipeline stage."""
+    """On the frozen loop, the number of active GPUs of each expert-parallel group in one pipeline
+    stage."""
     ep_group_slots: int | UnsetType = field(default=UNSET, name="team_slots")
-    """The number of GPUs per pipeline stage of an expert-parallel group that has lost none."""
+    """On the frozen loop, the number of GPUs per pipeline stage of an expert-parallel group that
+    has lost none."""
     state_source: str | UnsetType = UNSET
-    """On Megatron's loop, the source of the training state: `initialize`, `peers` (a snapshot) or
-    `checkpoint`."""
+    """The source of the training state: `initialize`, `peers` (a snapshot) or `checkpoint`."""
     snapshot: int | UnsetType | None = UNSET
-    """On Megatron's loop, the step of the snapshot that the ranks load, or null."""
+    """The step of the snapshot that the ranks load, or null."""
     snapshot_folder: str | UnsetType | None = UNSET
-    """On Megatron's loop, the directory of the snapshot if the ranks load it from disk, or null."""
+    """The directory of the snapshot if the ranks load it from disk, or null."""
     snapshot_copies: int | UnsetType = UNSET
-    """On Megatron's loop, the number of nodes that keep each snapshot."""
+    """The number of nodes that keep each snapshot."""
     saves_first: bool | UnsetType = UNSET
-    """On Megatron's loop, whether the ranks save a checkpoint before they train."""
+    """Whether the ranks save a checkpoint before they train."""
     guests: Sequence[PlannedGuest] | UnsetType = UNSET
-    """On Megatron's loop, the replicas that train at a reduced TP degree."""
+    """The replicas that train at a reduced TP degree."""
     why_no_guests: str | UnsetType | None = UNSET
-    """On Megatron's loop, the reason why replicas that lost a GPU must be dropped, or null."""
+    """The reason why replicas that lost a GPU must be dropped, or null."""
     has_warning: bool | UnsetType = UNSET
     """True if `reason` contains a warning that a worker may run out of memory."""
     allocatable_bytes: int | UnsetType = UNSET
-    """On Megatron's loop, the GPU memory that CUDA and NCCL leave to torch, once it is measured."""
+    """The GPU memory that CUDA and NCCL leave to torch, once it is measured."""
     expected_peak_bytes: int | UnsetType = UNSET
     """The most of it that a rank of a full replica is expected to allocate."""
     expected_guest_peak_bytes: int | UnsetType = UNSET
     """The most that a rank of a guest is expected to allocate."""
     deferred_samples: int | UnsetType = UNSET
-    """On Megatron's loop, the samples by which a step falls short of the largest global batch
+    """The samples by which a step falls short of the largest global batch
     (train.batch_tolerance)."""
     caught_up_samples: int | UnsetType = UNSET
     """The samples by which a step exceeds that batch when it catches up."""
@@ -144,7 +145,7 @@ class PlanEntry(JournalEntry, frozen=True, kw_only=True, tag="plan"):
 
 
 class GroupsNotKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="groups_not_kept"):
-    """Replicas that lost no worker must create their process groups again."""
+    """On the frozen loop, replicas that lost no worker must create their process groups again."""
 
     identified_by = ("generation",)
 
@@ -189,7 +190,7 @@ class ResumedEntry(JournalEntry, frozen=True, kw_only=True, tag="resumed"):
 
 
 class RanksKeptEntry(JournalEntry, frozen=True, kw_only=True, tag="ranks_kept"):
-    """A recovery on Megatron's loop has led to a committed step, and kept this much of the job.
+    """A recovery has led to a committed step, and kept this much of the job.
 
     The entry is missing if the leader changed during the recovery.
     """
@@ -290,30 +291,30 @@ class TakenBackEntry(JournalEntry, frozen=True, kw_only=True, tag="taken_back"):
 class CalibratedEntry(JournalEntry, frozen=True, kw_only=True, tag="calibrated"):
     """The plan's estimate was corrected, because measured step times differed from it by over 5 %.
 
-    On everstep's loop, a new leader measures again. On Megatron's loop, the median of 20 steps with
-    reduced-TP replicas is compared with 20 earlier steps without them, at the full batch size and
-    without stragglers, evaluations or saves. That correction survives a change of leader, ends when
-    all GPUs are back, and is withdrawn if the new plan is no faster.
+    The median of 20 steps with reduced-TP replicas is compared with 20 earlier steps without them,
+    at the full batch size and without stragglers, evaluations or saves. That correction survives a
+    change of leader, ends when all GPUs are back, and is withdrawn if the new plan is no faster.
+
+    On the frozen loop, a new leader measures again.
     """
 
     generation: int
     """The recovery generation whose step times were measured."""
     paces: Mapping[str, float]
     """The measured time per sample divided by the estimate, by TP degree (such as `TP3`) or under
-    the key `guests` for the reduced-TP replicas of Megatron's loop."""
+    the key `guests` for the reduced-TP replicas."""
     throughput: float | UnsetType = UNSET
-    """On everstep's loop, the corrected throughput of the running plan."""
+    """On the frozen loop, the corrected throughput of the running plan."""
     step_seconds: float | UnsetType = UNSET
-    """On Megatron's loop, the measured time of a step."""
+    """The measured time of a step."""
     expected_seconds: float | UnsetType = UNSET
-    """On Megatron's loop, the estimated time of a step."""
+    """The estimated time of a step."""
     reason: str | UnsetType = UNSET
-    """On Megatron's loop, a description of how the speed estimate was corrected."""
+    """A description of how the speed estimate was corrected."""
 
 
 class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_refused"):
-    """The job cannot run guests (reduced-TP replicas on Megatron's loop), so it drops replicas
-    that lose a GPU."""
+    """The job cannot run guests (reduced-TP replicas), so it drops replicas that lose a GPU."""
 
     identified_by = ("generation", "reason")
 
@@ -326,7 +327,7 @@ class GuestsRefusedEntry(JournalEntry, frozen=True, kw_only=True, tag="guests_re
 
 
 class RecoveryCheckedEntry(JournalEntry, frozen=True, kw_only=True, tag="recovery_checked"):
-    """A recovery on Megatron's loop was checked, usually by repeating a step with a known result.
+    """A recovery was checked, usually by repeating a step with a known result.
 
     The job does not use a kind of recovery whose latest outcome is `mismatch`, until it is started
     again.
@@ -366,7 +367,7 @@ class ReplacementAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="repl
 
 
 class GrowthPostponedEntry(JournalEntry, frozen=True, kw_only=True, tag="growth_postponed"):
-    """GPUs are ready to join a job on Megatron's loop, but gain less than a pause would cost.
+    """GPUs are ready to join a job, but gain less than a pause would cost.
 
     They join with the next recovery, or as soon as a pause pays.
     """
@@ -391,7 +392,7 @@ class GrowthPostponedEntry(JournalEntry, frozen=True, kw_only=True, tag="growth_
 
 
 class WaitingForDevicesEntry(JournalEntry, frozen=True, kw_only=True, tag="waiting_for_devices"):
-    """A job on Megatron's loop can neither shrink nor find a spare, and waits for GPUs."""
+    """A job can neither shrink nor find a spare, and waits for GPUs."""
 
     step: int
     """The step whose training state the job keeps while it waits."""
@@ -402,7 +403,7 @@ class WaitingForDevicesEntry(JournalEntry, frozen=True, kw_only=True, tag="waiti
 
 
 class DisksAwaitedEntry(JournalEntry, frozen=True, kw_only=True, tag="disks_awaited"):
-    """The job waits for a missing node that holds shards of a node-local checkpoint."""
+    """On the frozen loop, the job waits for a missing node that holds local checkpoint shards."""
 
     step: int
     """The step of the node-local checkpoint."""

@@ -48,7 +48,9 @@ class UpdateAppliedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_ap
     step: int
     """The first step that runs with the requested change."""
     loop: str
-    """The job's training loop: `megatron` or `everstep`."""
+    """The value `megatron`.
+
+    On the frozen loop, it is `everstep`."""
     settings: Mapping[str, Any]
     """The settings that differ from those at the job's start, by their dotted names."""
 
@@ -65,7 +67,9 @@ class UpdateRevertedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_r
     step: int
     """The step at which the job continues without the requested change."""
     loop: str
-    """The job's training loop: `megatron` or `everstep`."""
+    """The value `megatron`.
+
+    On the frozen loop, it is `everstep`."""
     reason: str
     """The reason why the job failed with the requested change."""
     traceback: str

@@ -49,7 +49,7 @@ class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
 
 
 class ReplicasDifferEntry(JournalEntry, frozen=True, kw_only=True, tag="replicas_differ"):
-    """The replicas had different weights after a step."""
+    """On the frozen loop, the replicas had different weights after a step."""
 
     identified_by = ("step",)
 
@@ -60,7 +60,7 @@ class ReplicasDifferEntry(JournalEntry, frozen=True, kw_only=True, tag="replicas
 
 
 class RunsComparedEntry(JournalEntry, frozen=True, kw_only=True, tag="runs_compared"):
-    """A step was run twice to measure determinism."""
+    """On the frozen loop, a step was run twice to measure determinism."""
 
     identified_by = ("step",)
 
@@ -81,8 +81,8 @@ class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
     step: int
     """The step that had the numerical fault, or that a request interrupted."""
     data: tuple[int, int] | None
-    """The indices of the first and the last global batch that are skipped, or null if none is. On
-    Megatron's loop, each index is one less than the number of its iteration."""
+    """The indices of the first and the last global batch that are skipped, or null if none is. Each
+    index is one less than the number of its iteration."""
     resume_step: int
     """The step at which training resumes."""
     more_data: tuple[tuple[int, int], ...] = ()
@@ -92,7 +92,7 @@ class RollbackEntry(JournalEntry, frozen=True, kw_only=True, tag="rollback"):
     only_skips: bool = False
     """Whether the job only skips the batch of `step`, which does not count as a rollback."""
     reason: str = ""
-    """On Megatron's loop, the reason for the rollback."""
+    """The reason for the rollback."""
 
     @property
     def skipped(self) -> tuple[Range, ...]:
@@ -118,7 +118,7 @@ class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corr
 
 
 class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_error"):
-    """The training script raised an exception on Megatron's loop.
+    """The training script raised an exception.
 
     An error that repeats has one entry.
     """
@@ -162,7 +162,7 @@ class UserCodeReturnedEntry(JournalEntry, frozen=True, kw_only=True, tag="user_c
 
 
 class CallbackOutputEntry(JournalEntry, frozen=True, kw_only=True, tag="callback_output"):
-    """A callback, its loggers or its child processes wrote to stdout or stderr."""
+    """On the frozen loop, a callback, its loggers or its child processes printed something."""
 
     step: int
     """The step after which the callback ran."""

@@ -21,13 +21,20 @@ def output(*arguments: str) -> str:
 
 def test_in_a_pipe_each_setting_is_one_line() -> None:
     lines = output().splitlines()
-    assert [line.partition(":")[0] for line in lines] == [each.name for each in with_entries()]
+    names = [line.partition(":")[0] for line in lines]
+    assert sorted(names) == sorted(each.name for each in with_entries())
     assert any(line.startswith("train.stages[].from_step: null  First step") for line in lines)
     (lease,) = [line for line in lines if line.startswith("health.lease_seconds")]
     assert lease.startswith(
         "health.lease_seconds: 5 s  Seconds after an agent's last lease renewal"
     )
     assert lease.endswith("Allowed: a number from 0.1 to 10,000,000 s.")
+
+
+def test_settings_of_the_frozen_loop_come_last_under_their_own_title() -> None:
+    general, frozen = describe(100).split("# Only for everstep's own training loop")
+    assert "\nfaults.allowed:" in general and "\nmodel.num_layers:" in frozen
+    assert "Only on everstep's loop" not in general and "On both loops" not in frozen
 
 
 def test_a_narrow_terminal_cuts_no_line() -> None:
