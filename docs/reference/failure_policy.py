@@ -7,37 +7,34 @@ from everstep.elastic.controller.megatron.policy.table import FRESH_LOOK, GROWTH
 INTRODUCTION = f"""
 ## When a failure repeats
 
-A job recovers from a single failure at once. If the failure comes back, it
-changes something, then waits, and halts last. Errors of storage and the network get 30 minutes
-(`checkpoint.timeout_seconds`), and any error gets at least the restarts that you allow with
-`--max-restarts`. Unlike torchrun's, that number applies anew to each error. Without it, a plain bug
-in your script ends the job after two attempts, plus one for each suspect that it tries to do
-without.
+If a failure comes back, the job changes something, then waits, and halts last. Errors of storage
+and the network get 30 minutes (`checkpoint.timeout_seconds`), and any error gets at least the
+restarts that you allow with `--max-restarts`. Without that option, a plain bug in your script ends
+the job after two attempts, plus one for each suspect that it tries to do without.
 
-Once all ranks have stopped, the controller finds the first real error, without the aborts and lost
-connections that it caused, and journals it as `attempt_failed`. Errors that differ only in numbers
-are the same error. Kills, lost nodes, injected faults and errors that name ECC, NVLink or an XID
-are no errors of the job, so they never count as the same one.
+What counts is the first real error, without the aborts and lost connections that it caused. The
+journal has it as `attempt_failed`. Errors that differ only in numbers are the same error. Kills,
+lost nodes, injected faults and errors that name ECC, NVLink or an XID are no errors of the job, so
+they never count as the same one.
 
-A job *keeps failing* if the same error comes twice in one step, or three times with at most
-{FEW_STEPS} steps in between, or if more than `health.max_fruitless_recoveries` recoveries in a row
-commit no step. For an exception that comes equally many steps after each start, as from the capture
-of a CUDA graph, up to {MEMORY_STEPS} steps may lie in between. The first row that applies decides:
+A job *keeps failing* if the same error comes twice in one iteration, or three times with at most
+{FEW_STEPS} iterations in between, or if more than `health.max_fruitless_recoveries` recoveries in a
+row commit no iteration. For an exception that comes equally many iterations after each start, as
+from the capture of a CUDA graph, up to {MEMORY_STEPS} iterations may lie in between. The first row
+that applies decides:
 """
 REST = f"""
 Before the first ban or pause for a repeated error, the agents write the snapshot to `--save`, so a
-job that is killed while it waits resumes from there. If that write fails, the job continues, and
-tries it again before the next attempt. If it hangs, the job waits for it as long as for a save.
-While it retries, it looks for a suspect again after every {FRESH_LOOK} attempts, because an
-outage may leave one node behind with a stale mount.
+job that is killed while it waits resumes from there. While it retries, it looks for a suspect again
+after every {FRESH_LOOK} attempts, because an outage may leave one node behind with a stale mount.
 
 An error of storage is an I/O error, a stale handle, a full disk, a bus error, or a timeout or
 connection error of a client such as boto3. Another `OSError`, such as a missing file, counts as one
 only once the job has trained, since at the start it is most likely a typo. The 30 minutes run from
-the first such error in the present step. If each attempt still commits a few steps, or if nodes
-keep dropping out, the job gets `health.max_fruitless_recoveries` attempts as well.
+the first such error in the present iteration. If each attempt still commits a few iterations, or if
+nodes keep dropping out, the job gets `health.max_fruitless_recoveries` attempts as well.
 
-At the [level `restarts`](forks.md), no steps are known. There, three exits in a row count as a
+At the [level `restarts`](forks.md), no iterations are known. There, three exits in a row count as a
 repeated error, unless the command ran for `health.progress_initial_seconds` in between. As it may
 have advanced, an outage gets `health.max_fruitless_recoveries` attempts besides its 30 minutes.
 
@@ -55,15 +52,18 @@ the bans of the table above, except those of GPUs and of recovery in place.
 comes back without the suspect. |
 | GPUs that had too many [transient errors](numerics.md) | `rerun.transient_window_seconds` after \
 the last one |
-| [Quarantined](failures.md#bans) GPUs and [stragglers](hardware.md) | As those pages say |
-| Reduced TP, after a guest failed in its first step or ran out of memory | A day |
+| A GPU that fails again within `health.flap_window_seconds` of its return (*quarantine*) | \
+`health.quarantine_seconds`, and twice as long each time, up to `health.quarantine_max_seconds` |
+| A straggler | Ten times `health.straggler_seconds`, and twice as long each time |
+| Reduced TP, after a guest failed in its first iteration or ran out of memory | A day |
 | Snapshots that do not fit into host memory | Until a later recovery has enough memory |
 | A kind of recovery that [failed its check](failures.md#how-a-recovery-is-checked), or guests \
 that the script rules out | Until the next start, because time does not change the script |
 
 A ban is a suspicion, so it records no [bad node](bad-nodes.md), and a job that cannot train without
 banned GPUs uses them. `EverstepSuspectGpusTrain` then names them. If they are suspected of wrong
-results, the job also runs no guests meanwhile, so that Megatron checks and reruns their every step.
+results, the job also runs no guests meanwhile, so that Megatron checks and reruns their every
+iteration.
 """
 
 

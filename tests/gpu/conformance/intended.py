@@ -25,7 +25,7 @@ def own_files(it):
 
 
 def more_is_saved(it):
-    """**Fewer steps are lost.** A recovery continues from memory, and a job that is stopped or
+    """**Fewer iterations are lost.** A recovery continues from memory, and a job that is stopped or
     gives up [saves first](resume.md#saving-when-a-job-ends), so it has one more checkpoint and
     resumes from there."""
     is_at_a_stop = it.number in it.saved_at_stops
@@ -48,8 +48,8 @@ def more_is_saved(it):
 
 
 def sigterm_stops_at_once(it):
-    """**SIGTERM does not wait for the step**, even with `--exit-signal-handler`, because the notice
-    may be short. The job saves its last committed one, by default at most two earlier."""
+    """**SIGTERM does not wait for the iteration**, even with `--exit-signal-handler`, because the
+    notice may be short. The job saves its last committed one, by default at most two earlier."""
     if not ("cancel" in str(it.start.at) and "--exit-signal-handler" in it.flags):
         return False
     if it.kind in ("tracker", "last iteration"):
@@ -136,8 +136,8 @@ def full_checkpoints(_):
 
 
 def missing_switches(_):
-    """**A [forgotten switch](own-loop/index.md#how-the-default-loop-is-chosen) is set**, with a
-    message, where Megatron would stop and ask for it."""
+    """**A [forgotten switch](torchrun.md#flags-and-variables) is set**, with a message, where
+    Megatron would stop and ask for it."""
 
 
 INTENDED = (

@@ -294,7 +294,7 @@ TABLE: Final = (
         _halt_at_limit,
     ),
     Row(
-        "The plan committed no step at a [new size](scaling.md).",
+        "The plan committed no iteration at a [new size](scaling.md).",
         f"After {SIZE_ATTEMPTS} attempts, go back to the old size, and forget the failures.",
         _revert_size,
     ),
@@ -315,8 +315,8 @@ TABLE: Final = (
         _ban_failing_groups,
     ),
     Row(
-        f"While GPUs were missing, it ran out of memory twice within {MEMORY_STEPS} steps, or "
-        "would halt for an error that kept it from committing any step.",
+        f"While GPUs were missing, it ran out of memory twice within {MEMORY_STEPS} iterations, "
+        "or would halt for an error that kept it from committing any iteration.",
         "Once the error has had `--max-restarts` restarts, ban that layout and all smaller ones "
         "for a day, and wait for GPUs.",
         _ban_layout,
@@ -329,7 +329,7 @@ TABLE: Final = (
     ),
     Row(
         "The job keeps failing with errors of storage, lost connections or hangs, or with any "
-        "exception after an error of storage in the same step.",
+        "exception after an error of storage in the same iteration.",
         f"Pause and try again, for `checkpoint.timeout_seconds`. The pause doubles from "
         f"{FIRST_PAUSE_SECONDS:g} s to {LONGEST_PAUSE_SECONDS:g} s.",
         _wait_out,
