@@ -42,15 +42,16 @@ nav:
       - failures.md
       - verify.md
       - configuration.md
-      - forks.md
-      - launchers.md
-      - workloads.md
-      - fine-tuning.md
       - gpus.md
       - Comparison with other tools: comparison.md
       - simulate.md
       - examples.md
       - example-megatron_script.md
+  - Your script:
+      - workloads.md
+      - forks.md
+      - fine-tuning.md
+      - launchers.md
   - Run on a cluster:
       - multi-node.md
       - slurm.md
@@ -76,7 +77,6 @@ nav:
       - fewer-replicas.md
       - reduced-tp.md
       - hardware.md
-      - architecture.md
   - Reference:
       - Commands: commands.md
       - Settings: settings.md
@@ -84,15 +84,17 @@ nav:
       - Metrics: metrics.md
       - Journal: journal.md
       - Fault kinds: fault-kinds.md
-      - Controller protocol: protocol.md
       - run-directory.md
       - families.md
       - benchmarks.md
       - tested.md
       - glossary.md
-      - contributing.md
-      - development.md
       - changelog.md
+  - Contribute:
+      - contributing.md
+      - architecture.md
+      - development.md
+      - protocol.md
   - The frozen loop:
       - own-loop/index.md
       - own-loop/job-files.md
@@ -104,6 +106,8 @@ nav:
       - own-loop/checkpoints.md
       - own-loop/failures.md
       - own-loop/operations.md
+      - own-loop/clusters.md
+      - own-loop/weights.md
       - own-loop/settings.md
       - own-loop/reference.md
       - own-loop/megatron-names.md

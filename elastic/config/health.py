@@ -44,7 +44,7 @@ class HealthConfig(Settings):
     thread holds the GIL. A rank that holds the GIL and uses the CPU counts as waiting and is not
     killed.
 
-    On the frozen loop, such a worker is killed too."""
+    On the frozen loop, a worker that holds the GIL is killed even if it uses the CPU."""
     stopped_timeout_seconds: Seconds = 0.5
     """Seconds that a worker may be stopped, by SIGSTOP or a debugger, before it is killed as hung.
     For a command without hooks, this applies to each of its processes."""
@@ -136,7 +136,7 @@ class HealthConfig(Settings):
     step. One more halts the job, because the failure would most likely repeat. Errors of storage
     and the network are first waited out (docs/failures.md).
 
-    On the frozen loop, they are not waited out."""
+    On the frozen loop, errors of storage and the network are not waited out."""
     flap_window_seconds: Seconds = 600.0
     """A GPU that fails again within this many seconds of its return, or of the end of its
     quarantine, is quarantined (kept out of the job for a while). If it stays healthy for this long,

@@ -3,6 +3,10 @@
 All ranks wait for the slowest. One that joins a replica connects all its groups in turn, so the
 communicators that the others keep save time only if the job just shrinks. If it is also cold, which
 means that it must start CUDA and compile, the pause is about as long as a restart of all ranks.
+
+A rank has five communicators at TP2 x DP2 with the distributed optimizer, and seven with pipeline
+stages as in the 70B job. A guest that only has fewer stages compiles nothing, but its link spans
+all ranks.
 """
 
 from __future__ import annotations

@@ -41,6 +41,19 @@ def test_a_generated_page_is_up_to_date(name: str) -> None:
     )
 
 
+def test_pages_that_the_code_and_the_chart_name_exist() -> None:
+    broken = []
+    for folder in ("deploy", "elastic", "health", "helm", "ntp", "trainer"):
+        for path in (ROOT / folder).rglob("*"):
+            if path.suffix not in (".py", ".yaml", ".yml", ".json", ".tpl", ".txt"):
+                continue
+            text = path.read_text(encoding="utf-8")
+            for page, anchor in re.findall(r"(docs/[\w/-]+\.md)#?([\w-]*)", text):
+                if not (ROOT / page).exists() or (anchor and anchor not in _anchors(ROOT / page)):
+                    broken.append((path, page, anchor))
+    assert broken == []
+
+
 def test_the_glossary_has_at_most_30_terms() -> None:
     glossary = (ROOT / "docs/glossary.md").read_text(encoding="utf-8")
     terms = re.findall(r"^(?:[-|] )?\*\*", glossary, re.MULTILINE)

@@ -51,8 +51,8 @@ class ModelConfig(Settings):
     a TransformerConfig and, if needed, a layer spec and sharding axes (docs/own-loop/models.md)."""
     hf: Text | None = None
     """Hub name, directory or config.json of a Hugging Face model, which supplies all model settings
-    that you omit (docs/hugging-face.md). To load its weights too, set checkpoint.initial. Files in
-    Hugging Face's cache are used without checking for newer ones."""
+    that you omit (docs/own-loop/weights.md). To load its weights too, set checkpoint.initial. Files
+    in Hugging Face's cache are used without checking for newer ones."""
     hf_config: str | None = None
     """Text of the config.json of model.hf. If null, everstep reads the file and fills in this
     setting, so that the run can resume without the hub. If the architecture needs Megatron Bridge,

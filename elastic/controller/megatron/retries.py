@@ -13,7 +13,11 @@ from everstep.health.events import DeviceId
 
 
 class Retries:
-    """Holds up the next plan of `job` while its state is written to disk, and during a pause."""
+    """Holds up the next plan of `job` while its state is written to disk, and during a pause.
+
+    A write that fails is tried again before the next attempt, and one that hangs gets as long as a
+    save.
+    """
 
     def __init__(self, job: Job, policy: FailurePolicy, states: MegatronStates) -> None:
         self._job, self._policy, self._states = job, policy, states

@@ -38,7 +38,15 @@ NOT_RUN = {
     r"everstep rollback": "needs a run on Megatron's loop: tests/gpu/megatron_loop",
     r"everstep health": "depends on the devices of the host",
 }
-WHOLE = ("README.md", "checkpoints.md", "faults.md", "monitoring.md", "multi-node.md", "resume.md")
+WHOLE = (
+    "README.md",
+    "checkpoints.md",
+    "clusters.md",
+    "faults.md",
+    "monitoring.md",
+    "multi-node.md",
+    "resume.md",
+)
 """All blocks of these pages are checked, and not only the first."""
 
 
@@ -128,7 +136,7 @@ def test_a_command_that_cannot_run_here_has_valid_options(page, line):
 
 
 def test_the_job_of_init_fits_the_nodes_of_the_torchrun_page():
-    commands = commands_of(ROOT / "docs/own-loop/operations.md")
+    commands = commands_of(ROOT / "docs/own-loop/clusters.md")
     (command,) = (each for each in commands if "-m everstep job.yaml" in each)
     line = parse(shlex.split(command)[1:], {})
     options, (module, config, *words) = line["options"], line["script"]

@@ -4,6 +4,11 @@ torch's watchdog times each operation by the timeout of its group, and marks tha
 it may not end the process. But the mark is permanent, and the watchdog does not see a communicator
 that connects, a replayed CUDA graph or the link to a guest. A wait that causes no new mark might be
 in any group, so it gets the longest timeout of all.
+
+A timeout ends the job's plan only once no rank has begun a phase or read a microbatch for
+Megatron's timeout. It also waits for a rank that copies a snapshot, or has time left for its data
+loader or with the GIL. After a recovery in place or beside a guest, it waits for one that starts or
+compiles, because the others may have been ready long before.
 """
 
 from __future__ import annotations

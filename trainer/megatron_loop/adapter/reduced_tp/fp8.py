@@ -3,6 +3,10 @@
 Scales belong to a shard and, with delayed scaling, to earlier steps. A guest has other shards
 and keeps no state, so it receives its weights in the model's dtype and computes every scale from
 the tensor at hand. Its linear layers still multiply in the job's precision.
+
+For that, each rank's MLP columns and tokens are padded to multiples of 16, or of 32 for MXFP8 and
+128 for blockwise scaling and NVFP4. With parameter gather in MXFP8 or FP4, a guest gets the master
+weights, from which the full replicas cast theirs too, and otherwise the dequantized ones.
 """
 
 from __future__ import annotations
