@@ -159,8 +159,7 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
             return (
                 FaultKind.HEARTBEAT_LOST,
                 f"no heartbeat for {duration(signal.silent_seconds)} (limit "
-                f"{duration(signal.limit_seconds)}); the last one reported {signal.activity} in "
-                f"step {signal.step}",
+                f"{duration(signal.limit_seconds)}); the last one reported {signal.activity}",
             )
         case Stopped():
             return (
@@ -173,7 +172,7 @@ def _kind_and_evidence(signal: Signal) -> tuple[FaultKind, str]:
         case NoProgress():
             return (
                 FaultKind.HANG,
-                f"{signal.activity} in step {signal.step} took {duration(signal.own_seconds)} "
+                f"{signal.activity} took {duration(signal.own_seconds)} "
                 "without waiting for other ranks, over the deadline of "
                 f"{duration(signal.deadline.seconds)} ({signal.deadline.basis})",
             )

@@ -28,6 +28,26 @@ def counted(count: int, noun: str) -> str:
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
+def step_noun(loop: str) -> str:
+    """Return the word that a training loop's own log has for a step."""
+    return "iteration" if loop == "megatron" else "step"
+
+
+def step_number(step: int, loop: str) -> int:
+    """Return a step's number in the loop's own log. Megatron counts from 1."""
+    return step + 1 if loop == "megatron" else step
+
+
+def step_name(step: int, loop: str) -> str:
+    """Name a step as the loop's own log does."""
+    return f"{step_noun(loop)} {step_number(step, loop)}"
+
+
+def with_period(text: str) -> str:
+    """End a one-line message with a period, which an inserted reason may already have."""
+    return text if "\n" in text or text.endswith((".", "?", "!")) else f"{text}."
+
+
 def gist(error: str) -> str:
     """Return the first line of an error without its source location, shortened if it is long."""
     line = next(iter(_SOURCE.sub("", error).strip().splitlines()), "")

@@ -279,7 +279,7 @@ def _unless_ordered(guest: StackSnapshot, ordered: int) -> StackSnapshot:
     """
     if guest.next_step >= ordered:
         return replace(guest, is_waiting=True)
-    remark = f"and has not started step {guest.next_step}, which rank 0 has started"
+    remark = f"and has not started iteration {guest.next_step + 1}, which rank 0 has started"
     return replace(guest, is_waiting=False, recorded=remark, step=guest.next_step)
 
 

@@ -203,6 +203,11 @@ class Liveness:
             seconds = pause * limits.progress_initial_seconds or limits.heartbeat_timeout_seconds
             worker.excused_until = self._attention + seconds
 
+    def last_step(self, device: DeviceId, incarnation: int) -> int | None:
+        """Return the step that a process was in at its last heartbeat, if it has sent one."""
+        worker = self._watched(device, incarnation)
+        return worker.newest.current.step if worker and worker.newest else None
+
     def hang_of(self, signal: Signal) -> Hang | None:
         """Return a diagnosis for the hung worker that `signal` names, or None if it never ran.
 

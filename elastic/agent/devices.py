@@ -212,6 +212,7 @@ class NodeDevices:
             fired.at if fired else None,
             fired.phase if fired else None,
             fired.step if fired else None,
+            event.step,
         )
         replacement: list[Effect] = []
         if not worker.ready:

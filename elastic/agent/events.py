@@ -151,6 +151,8 @@ class WorkerEnded:
     member: Member
     exited: ProcessExited
     at: float
+    step: int | None = None
+    """The step that its last heartbeat named."""
 
 
 @dataclass(frozen=True, slots=True)

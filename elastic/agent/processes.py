@@ -301,9 +301,10 @@ class NodeProcesses:
         status = child.join()
         self._left.add(child.pid)
         process.connection.close()
+        step = self._liveness.last_step(*member)
         self._liveness.ended(member.device, member.incarnation)
         del self._processes[member]
         exited = ProcessExited(*member, status, "")
         with self._errors.contained("Reading a dead worker's log"), suppress(TimeoutError):
             exited = Threads().submit(read_exit, *member, status, process.log).result(LOG_SECONDS)
-        self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now()))
+        self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now(), step))

@@ -13,6 +13,7 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RunsComparedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
 from everstep.health.events import FaultKind
+from everstep.health.formatting import step_name
 
 _DESCRIPTIONS = {
     AnomalyKind.NAN: "the loss or a gradient was nan",
@@ -47,7 +48,7 @@ class Anomalies:
         if anomaly.remedy is Remedy.FENCE:
             kind, evidence = (
                 FaultKind.SDC,
-                f"computed step {anomaly.step} wrongly: {anomaly.reason}",
+                f"computed a wrong result: {anomaly.reason}",
             )
             if anomaly.kind is AnomalyKind.USER_CODE:
                 # The GPU is healthy, and a new process reopens its files and connections.
@@ -77,9 +78,9 @@ class Anomalies:
         return True
 
 
-def describe(anomaly: Anomaly) -> str:
+def describe(anomaly: Anomaly, loop: str = "everstep") -> str:
     """Describe a numerical fault in a phrase that can begin a log message."""
-    return f"in step {anomaly.step} {_DESCRIPTIONS[anomaly.kind]}"
+    return f"in {step_name(anomaly.step, loop)} {_DESCRIPTIONS[anomaly.kind]}"
 
 
 def anomaly_entry(anomaly: Anomaly) -> JournalEntry:

@@ -389,9 +389,7 @@ class Controller:
             )
         waited = job.quiescence.timeout_seconds
         job.quiescence.record_fences(now, limits.quiesce_timeout_seconds)
-        evidence = (
-            f"did not stop for generation {job.generation} within {duration(waited)} and was killed"
-        )
+        evidence = f"did not stop for the recovery within {duration(waited)} and was killed"
         late = sorted(job.quiescence.awaited)
         return [Send(Fence(member, FaultKind.HANG, evidence)) for member in late]
 

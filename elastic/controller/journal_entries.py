@@ -62,12 +62,13 @@ def failure_entry(
     step_in_flight: int,
     placed: bool,
     generation: int,
-) -> JournalEntry:
+) -> FailureEntry:
     """Return the journal entry for a failure that was reported in `phase`.
 
     `generation` is the number of the latest plan, or 0.
     """
     failure = event.failure
+    worker_step = event.worker_step if isinstance(event, Failed) and placed else None
     return FailureEntry(
         id=failure.id,
         kind=failure.kind,
@@ -87,6 +88,7 @@ def failure_entry(
         placed=placed,
         generation=generation,
         log=failure.log or UNSET,
+        worker_step=worker_step or UNSET,
     )
 
 

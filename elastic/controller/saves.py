@@ -291,7 +291,7 @@ class Saves:
         effects: list[Effect] = []
         for checkpoint in sorted(self._under_way):
             if checkpoint.generation < self._generation:
-                reason = f"generation {self._generation} began before it was complete"
+                reason = "a recovery began before it was complete"
                 effects += self._give_up(checkpoint, reason)
                 if self._settings.retry_after_failure:
                     self._retry = f"the save of step {checkpoint.step} was interrupted"

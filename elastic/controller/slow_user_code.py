@@ -11,7 +11,7 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.protocol.journal.training import UserCodeReturnedEntry, UserCodeSlowEntry
 from everstep.elastic.protocol.messages import StepDone, UserCodeSlow
-from everstep.health.formatting import duration
+from everstep.health.formatting import duration, step_name
 from everstep.health.heartbeat import Activity
 from everstep.health.policy import user_code_deadline
 
@@ -20,14 +20,14 @@ class SlowUserCode:
     """The job's current wait for user code, if any."""
 
     def __init__(self, limits: HealthConfig) -> None:
-        self._limits = limits
+        self._limits, self._loop = limits, loop
         self._newest: UserCodeSlow | None = None
         self._journaled: set[tuple[Activity, int]] = set()
 
     @property
     def reason(self) -> str | None:
         """A phrase for messages that says which worker delays the job and why, if any does."""
-        return describe_wait(self._newest) if self._newest else None
+        return describe_wait(self._newest, self._loop) if self._newest else None
 
     def record(self, slow: UserCodeSlow) -> list[Effect]:
         """Record that a worker is still waiting for data or for a callback."""
@@ -37,13 +37,14 @@ class SlowUserCode:
             return []
         self._journaled.add((slow.activity, slow.step))
         limit = user_code_deadline(self._limits, slow.activity)
+        wait = describe_wait(slow, self._loop)
         return [
             UserCodeSlowEntry(
                 step=slow.step,
                 activity=slow.activity,
                 began_at=slow.at - slow.seconds,
                 limit_seconds=limit.seconds,
-                reason=f"{describe_wait(slow)}; {limit.basis} allows {duration(limit.seconds)}",
+                reason=f"{wait}; {limit.basis} allows {duration(limit.seconds)}",
             )
         ]
 
@@ -56,7 +57,8 @@ class SlowUserCode:
         return [UserCodeReturnedEntry(step=slow.step, ended_at=slow.at)]
 
 
-def describe_wait(slow: UserCodeSlow) -> str:
+def describe_wait(slow: UserCodeSlow, loop: str) -> str:
     """Describe a worker's wait for data or for a callback, for use inside a message."""
     doing = "waiting for the data" if slow.activity is Activity.DATA else "running the callback"
-    return f"{slow.member.device} has been {doing} of step {slow.step} for {duration(slow.seconds)}"
+    step = step_name(slow.step, loop)
+    return f"{slow.member.device} has been {doing} of {step} for {duration(slow.seconds)}"

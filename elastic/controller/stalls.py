@@ -89,7 +89,7 @@ class Stalls:
         self.is_in_step = longest.activity in COMPUTATION
         return (
             f"all workers wait for each other; {longest.device} has waited in {longest.activity} "
-            f"of step {longest.step} for {duration(longest.waiting_seconds)}, more than "
+            f"for {duration(longest.waiting_seconds)}, more than "
             f"{duration(longest.deadline.seconds)} ({longest.deadline.basis})"
         ) + (f"; {self.hang}" if self.hang else "")
 

@@ -7,11 +7,13 @@ the run's files.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from operator import attrgetter
 
 from msgspec.structs import replace
 
-from everstep.elastic.controller.journal_entries import guests_of
+from everstep.elastic.controller.journal_entries import failure_entry, guests_of
+from everstep.elastic.controller.phases import Phase
 from everstep.elastic.controller.slow_user_code import describe_wait
 from everstep.elastic.controller.takeover import JobSnapshot, read_snapshot
 from everstep.elastic.launch.stored_job import NoJob
@@ -27,6 +29,8 @@ from everstep.elastic.protocol.messages import (
     UserCodeSlow,
 )
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.run_files.incident import Incident
+from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import (
     SHOWN_FAILURES,
@@ -68,9 +72,10 @@ async def stored_status(
     newest = trained or last
     slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
     condition, reason = _condition(snapshot, plan, leader is not None, newest, now)
+    loop = "megatron" if obstacles or (plan and plan.snapshots) else "everstep"
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
-        condition, reason = Condition(slow.activity), describe_wait(slow)
+        condition, reason = Condition(slow.activity), describe_wait(slow, loop)
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
@@ -80,6 +85,7 @@ async def stored_status(
     if obstacles is not None:
         reduced_tp = why_no_guests or obstacles.reduced_tp
         obstacles = replace(obstacles, reduced_tp=reduced_tp).after(record.bans)
+    hosts = {f"node{node.node}": node.host for node in snapshot.nodes if node.host}
     return JobStatus(
         job=job,
         condition=condition,
@@ -114,7 +120,7 @@ async def stored_status(
         time_breakdown={},
         leader=leader.decode() if leader is not None else None,
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
-        loop="everstep" if snapshots is None else "megatron",
+        loop=loop,
         snapshot_copies=None if snapshots is None else 2 if snapshots.buddies else 1,
         guests=tuple(guests_of(plan)) if plan is not None else (),
         why_no_guests=why_no_guests,
@@ -126,7 +132,19 @@ async def stored_status(
         replicas=plan.full_replicas or None if plan is not None else None,
         wanted_replicas=asked.wanted if asked else None,
         wanted_reason=asked.reason if asked else None,
+        incidents=tuple(_incidents(snapshot, IncidentHistory(loop, hosts=hosts))),
+        hosts=hosts,
     )
+
+
+def _incidents(job: JobSnapshot, history: IncidentHistory) -> Iterator[Incident]:
+    """Yield the latest failures. The store does not record how they affected the job."""
+    for failed in job.failures[-SHOWN_FAILURES:]:
+        entry = failure_entry(
+            failed, phase=Phase.RUNNING, step_in_flight=0, placed=False, generation=0
+        )
+        step = failed.worker_step if failed.fault_step is None else failed.fault_step
+        yield replace(history.alone(entry), step=step, response="", failed_at=failed.failure.at)
 
 
 def _uncommitted(job: JobSnapshot) -> StepTrained | None:
@@ -145,7 +163,9 @@ def _lost_gpus(job: JobSnapshot) -> tuple[LostGpu, ...]:
     hosts = {node.node: node.host or None for node in job.nodes}
     uuids = dict(pair for node in job.nodes for pair in node.gpus)
     lost = {
-        id: LostGpu(str(id), hosts.get(id.node), failure.evidence, uuids.get(id), failure.at)
+        id: LostGpu(
+            str(id), hosts.get(id.node), failure.evidence, uuids.get(id), failure.at, failure.kind
+        )
         for failure in (failed.failure for failed in job.failures)
         if (id := failure.device) not in ready and failure.subject
     }

@@ -26,6 +26,7 @@ from prometheus_client.core import InfoMetricFamily
 from prometheus_client.samples import Exemplar
 
 from everstep.elastic.checkpoint.manifest import Tier
+from everstep.elastic.metrics.incident_metrics import incident_families
 from everstep.elastic.metrics.series import (
     Durations,
     counter,
@@ -60,7 +61,6 @@ from everstep.elastic.protocol.journal.training import (
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.job_stats import MINUTE, PHASES, JobStats
 from everstep.elastic.run_files.speed import TERA, speed_of
-from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
 from everstep.health.events import RANK, FaultKind, Severity
 
@@ -69,7 +69,6 @@ PHASE_BOUNDS = (0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 600)
 RECOVERY_BOUNDS = tuple(sorted((*PHASE_BOUNDS, 7.5, 15, 20, 45, 90, 135, 200, 450, 900)))
 """A percentile is only as exact as its bucket is narrow, so from 5 s on each bound is at most 1.5
 times the previous one."""
-NAMED_FAILURES = 8
 RETURN = "return"
 """The `kind` label of a recovery without a failure, such as when a GPU returns."""
 SHARED = str(Tier.SHARED)
@@ -145,6 +144,7 @@ class JobMetrics:
                 *self._in_place(),
                 *self._policy(),
                 *self._names(),
+                *incident_families(self._stats, now),
             ]
 
     def _count_step(self, line: StepLine) -> None:
@@ -373,7 +373,7 @@ class JobMetrics:
         yield counter("batches_skipped", text, spikes.skipped_count)
 
     def _names(self) -> Iterator[Metric]:
-        """Yield the gauges whose labels name slow GPUs, the last hang and the last failures.
+        """Yield the gauges whose labels name slow GPUs and the last hang.
 
         Alerts quote these labels in their texts. Unlike those of other metrics, the label values
         change.
@@ -390,20 +390,6 @@ class JobMetrics:
         hang = {stats.hang.reason: stats.hang.at} if stats.hang else {}
         text = "Unix time of the job's latest hang. The label describes the hang."
         yield gauges("last_hang_timestamp_seconds", text, "line", hang)
-        reports = [entry for entry in stats.told if isinstance(entry, FailureEntry)]
-        at = max((entry.at for entry in reports), default=0.0)
-        failures = summarize_failures(tuple(stats.told), sees_steps=stats.sees_steps)
-        causes = [failure for failure in failures if not failure["after"]]
-        last = {failure["line"]: at for failure in causes[-1:]}
-        text = "Unix time of the job's latest failure. The label describes the failure."
-        yield gauges("last_failure_timestamp_seconds", text, "line", last)
-        # Failure ids may be reused after a restart, and then stand for the latest failure.
-        times = {entry.id: entry.at for entry in reports}
-        latest = {failure["id"]: failure for failure in failures}
-        named = [failure for failure in causes if failure is latest[failure["id"]]]
-        recent = {failure["line"]: times[failure["id"]] for failure in named[-NAMED_FAILURES:]}
-        text = "Unix time of each of the job's last eight failures, which the label describes."
-        yield gauges("recent_failure_timestamp_seconds", text, "line", recent)
 
     def _protection(self) -> Iterator[Metric]:
         if protection := self._stats.protection:

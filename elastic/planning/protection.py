@@ -27,10 +27,10 @@ class Level(StrEnum):
 
 
 _DESCRIPTIONS: Final = {
-    Level.RESTARTS: "restarts (a failure costs every step that is not loaded from a checkpoint)",
-    Level.SNAPSHOTS: "snapshots (a failure costs few steps, but a lost GPU needs a spare)",
-    Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs few steps, and its replica is dropped)",
-    Level.REDUCED_TP: "reduced TP (a lost GPU costs few steps, and its replica can continue)",
+    Level.RESTARTS: "restarts (a failure costs every iteration that no checkpoint has)",
+    Level.SNAPSHOTS: "snapshots (a failure costs few iterations, but a lost GPU needs a spare)",
+    Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs few iterations, and its replica is dropped)",
+    Level.REDUCED_TP: "reduced TP (a lost GPU costs few iterations, and its replica can continue)",
 }
 
 

@@ -22,6 +22,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     NoSnapshotsEntry,
     SnapshotCostEntry,
     SnapshotIntervalEntry,
+    SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.failures import (
@@ -77,11 +78,12 @@ from everstep.elastic.protocol.journal.training import (
     UserCodeSlowEntry,
 )
 from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
 
-Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry | HangEntry
+Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
 """The journal entries that describe failures and their recoveries."""
 KEPT = 256
 """The number of recent journal entries about failures and recoveries that are kept."""
@@ -150,12 +152,15 @@ class JobStats:
     time_breakdown: TimeBreakdown = field(default_factory=TimeBreakdown)
     recent: RecentSteps = field(default_factory=RecentSteps)
     spikes: SpikeHistory = field(default_factory=SpikeHistory)
+    history: IncidentHistory = field(default_factory=IncidentHistory)
     plan: PlanEntry | None = None
     """The latest plan."""
     line: StepLine | None = None
     """The line in steps.jsonl of the latest committed step."""
     saved: dict[str, CheckpointEntry] = field(default_factory=dict)
     """The journal entry of the latest checkpoint, by storage tier."""
+    written: SnapshotWrittenEntry | None = None
+    """The snapshot on disk, unless a checkpoint or a rollback has superseded it."""
     failed_saves: dict[str, CheckpointGivenUpEntry] = field(default_factory=dict)
     """The latest failed save of each tier, if none has succeeded since."""
     last_at: float = 0.0
@@ -175,7 +180,7 @@ class JobStats:
     domains: dict[int, str] = field(default_factory=dict)
     """The multi-node NVLink domain of each node that has had one."""
     told: deque[Told] = field(default_factory=lambda: deque(maxlen=KEPT))
-    """The recent journal entries from which `elastic.run_files.summary` describes failures."""
+    """The recent journal entries for the `failures` of `everstep status --json`."""
     slow: dict[str, StragglerEntry] = field(default_factory=dict)
     """The newest journal entry about each straggler."""
     slowest: dict[str, float] = field(default_factory=dict)
@@ -290,6 +295,7 @@ class JobStats:
             return
         self.time_breakdown.add(entry)
         self.spikes.add(entry)
+        self.history.add(entry)
         if self.loop == "everstep" or not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
@@ -323,7 +329,13 @@ class JobStats:
                 self.saved[entry.tier] = entry
                 self.failed_saves.pop(entry.tier, None)
                 self._checkpoints.append(entry)
+                if self.written and self.written.step <= entry.step:
+                    self.written = None
+            case SnapshotWrittenEntry():
+                self.written = entry
             case StepsCorruptEntry():
+                if self.written and self.written.step >= entry.step:
+                    self.written = None
                 kept = [saved for saved in self._checkpoints if saved.step < entry.step]
                 self._checkpoints = deque(kept, maxlen=KEPT)
                 self.saved = {saved.tier: saved for saved in kept}
@@ -459,9 +471,10 @@ class JobStats:
             self.slow,
             self.slowest,
             self.warm_ups,
+            self.history.hosts,
         ):
             known.clear()
-        self.active, self.slow_user_code = 0, None
+        self.active, self.slow_user_code, self.waits_until = 0, None, 0.0
         self.replicas = self.asked = self.kept = None
         self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
 

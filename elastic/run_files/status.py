@@ -6,6 +6,7 @@ therefore counts as silent once its last step is much older than a step takes.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -21,6 +22,7 @@ from everstep.elastic.protocol.journal.recovery import (
     RanksKeptEntry,
 )
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
+from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
@@ -50,6 +52,7 @@ class LostGpu(msgspec.Struct, frozen=True):
     reason: str = "the node started without it"
     uuid: str | None = None
     since: float | None = None
+    kind: str | None = None
 
 
 class JobStatus(msgspec.Struct, frozen=True):
@@ -149,6 +152,18 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The error that such a job keeps having, until it commits a step."""
     trained: TrainedNotice | None = None
     """The newest step, if it lies between two snapshots. `step` and `progress` are committed."""
+    incidents: tuple[Incident, ...] = ()
+    """The latest incidents, oldest first."""
+    hosts: dict[str, str] = {}
+    """The host of each node."""
+    missing_workers: int = 0
+    """The number of workers that a starting job still waits for."""
+    waits_until: float | None = None
+    """The Unix time at which a job that is waiting for GPUs gives up."""
+    snapshot_on_disk: int | None = None
+    """The step of a snapshot on disk that is newer than `checkpoint`."""
+    fewest_replicas: int = 1
+    """The number of replicas below which the job waits for GPUs."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -174,6 +189,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     copies, error = plan.snapshot_copies or None if plan else None, stats.script_error
     copies = 0 if stats.why_no_snapshots or not stats.sees_steps else copies
     when = f"in step {error.step} " if error and stats.sees_steps else ""
+    ready = sum(map(len, stats.ready.values()))
     return JobStatus(
         job=stats.job,
         condition=condition,
@@ -238,13 +254,27 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         spike_since=stats.spikes.since,
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
+        incidents=_shown_incidents(stats.history.incidents),
+        hosts=dict(stats.history.hosts),
+        missing_workers=0 if stats.members else max(0, stats.workers - ready),
+        waits_until=stats.waits_until or None if condition not in ENDED else None,
+        snapshot_on_disk=stats.written.step if stats.written else None,
     )
+
+
+def _shown_incidents(incidents: Sequence[Incident]) -> tuple[Incident, ...]:
+    """Return the latest incidents. Mere warnings never displace the last that stopped training."""
+    shown = incidents[-SHOWN_FAILURES:]
+    stops = [incident for incident in incidents if incident.stopped_training]
+    return (stops[-1], *shown[1:]) if stops and stops[-1] not in shown else tuple(shown)
 
 
 def _lost_gpu(device: str, cause: FailureEntry | WorkersReadyEntry) -> LostGpu:
     if isinstance(cause, WorkersReadyEntry):
         return LostGpu(device, cause.host or None)
-    return LostGpu(device, cause.host or None, cause.evidence, cause.gpu or None, cause.at)
+    return LostGpu(
+        device, cause.host or None, cause.evidence, cause.gpu or None, cause.at, cause.kind
+    )
 
 
 def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:

@@ -174,7 +174,7 @@ def status(
         ),
     ] = False,
 ) -> None:
-    """Show a job's state, throughput, remaining time, loss, failures and stragglers.
+    """Show whether a job trains, whether anyone must act, and its incidents and progress.
 
     Given a run directory, the command reads the job's history from its files. Given a job file, it
     asks etcd, which also knows the leading and the standby controllers.
@@ -191,9 +191,14 @@ def status(
     On the frozen loop, a replica is named as the slowest if it was so in at least 80% of the
     averaged steps, among replicas with the same TP degree and local batch.
     """
-    import msgspec
-
-    from everstep.trainer.views.status import EXIT_CODES, StatusReader, read_store, render, watched
+    from everstep.trainer.views.status import (
+        EXIT_CODES,
+        StatusReader,
+        json_of,
+        read_store,
+        render,
+        watched,
+    )
 
     with refusing(ValueError, RuntimeError):
         known = 0
@@ -206,7 +211,7 @@ def status(
         with _reading(job, known):
             found = read()
         if as_json:
-            typer.echo(msgspec.json.encode(found).decode())
+            typer.echo(json_of(found))
         elif not watch:
             console().print(render(found))
         else:

@@ -95,8 +95,7 @@ def settings_of_other_loop(config: RunConfig) -> Iterator[str]:
         if config.on_megatron_loop
         else "Only Megatron's loop has this setting. Remove it, or give --loop megatron."
     )
-    sections = (field for field in config if isinstance(field[1], Settings))
-    for name in (name for section in sections for name in _changed(*section)):
+    for name in changed_settings(config):
         if (scope := scope_of(name)).rejected_by == config.script.loop:
             yield f"{name}: {problem} {scope.advice}".rstrip()
 
@@ -143,6 +142,12 @@ def disagreements(config: RunConfig, of_flags: RunConfig) -> Iterator[str]:
                 f"and would be {meant}. Change the command line instead, and generate the job file "
                 "again with `everstep megatron --dry-run`."
             )
+
+
+def changed_settings(config: RunConfig) -> list[str]:
+    """Return the dotted names of the job's settings that differ from their defaults."""
+    sections = (field for field in config if isinstance(field[1], Settings))
+    return [name for section in sections for name in _changed(*section)]
 
 
 def _changed(section: str, settings: Settings) -> Iterator[str]:

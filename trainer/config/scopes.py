@@ -6,10 +6,11 @@ Validation, `everstep config` and the settings reference all ask `scope_of`, so 
 from __future__ import annotations
 
 import re
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from fnmatch import fnmatchcase
-from typing import Final
+from typing import Any, Final
 
 
 class Kind(Enum):
@@ -215,6 +216,21 @@ def scope_of(name: str) -> Scope:
     if (source := FROM_FLAGS.get(name)) and not name.startswith("megatron."):
         return Scope(Kind.FROM_FLAGS, f"With Megatron, it follows from {_as_code(source)}.")
     return next(scope for pattern, scope in _OTHERS.items() if fnmatchcase(name, pattern))
+
+
+def used_by_megatron(
+    settings: Mapping[str, Any], keep: Container[str] = (), prefix: str = ""
+) -> dict[str, Any]:
+    """Return nested settings without those of everstep's loop, except for the names in `keep`."""
+    used = {}
+    for key, value in settings.items():
+        name = f"{prefix}{key}"
+        if not prefix and isinstance(value, dict):
+            if section := used_by_megatron(value, keep, f"{name}."):
+                used[key] = section
+        elif name in keep or scope_of(name).kind is not Kind.EVERSTEP:
+            used[key] = value
+    return used
 
 
 def _as_code(text: str) -> str:

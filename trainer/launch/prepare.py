@@ -26,7 +26,9 @@ from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
     read_inputs,
 )
+from everstep.trainer.config.megatron_checks import changed_settings
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.scopes import used_by_megatron
 from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.preflight import Start, count_accelerators, missing
@@ -137,6 +139,9 @@ def _resumed(run: RunSpec, config: RunConfig, found: Resumable) -> RunSpec:
             file=sys.stderr,
         )
     settings = all_settings(config)
+    if config.on_megatron_loop:
+        # The other loop's defaults, such as its learning rate, would pass for the job's values.
+        settings = used_by_megatron(settings, keep=changed_settings(config))
     inputs = {**_inputs(settings, run.faults), **run.inputs}
     restart = found.restart(settings, run.code)
     if restart is not None and STAGES in run.settings:

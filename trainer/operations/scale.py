@@ -35,7 +35,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.operations.running_job import RunningJob
-from everstep.trainer.views.live import describe
+from everstep.trainer.views.event_text import Narrator, describe
 from everstep.trainer.views.progress_text import size_asked
 
 PROGRESS_SECONDS = 15.0
@@ -90,7 +90,7 @@ class ScaleProgress:
                 | WaitingForDevicesEntry()
                 | ScriptErrorEntry()
             ):
-                typer.echo(describe(entry, self.config.script.loop))
+                typer.echo(Narrator(self.config.script.loop).tell(entry))
 
     def _accepted(self) -> None:
 

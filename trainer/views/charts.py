@@ -87,22 +87,29 @@ class Series:
 
 
 def loss_chart(
-    losses: Series, failures: Sequence[int], other: Series | None = None, bands: Sequence[Band] = ()
+    losses: Series,
+    failures: Sequence[int],
+    other: Series | None = None,
+    bands: Sequence[Band] = (),
+    noun: str = "step",
 ) -> str:
     """Return the chart of the loss by step.
 
     `failures` are the steps with a failure. `other` is a second run, which is drawn for comparison.
     """
-    return _step_chart("the loss by step", losses, failures, other, bands=bands[-MOST_POINTS:])
+    return _step_chart("the loss", noun, losses, failures, other, bands=bands[-MOST_POINTS:])
 
 
-def throughput_chart(rates: Series, failures: Sequence[int], other: Series | None = None) -> str:
+def throughput_chart(
+    rates: Series, failures: Sequence[int], other: Series | None = None, noun: str = "step"
+) -> str:
     """Return the chart of tokens per second by step. The axis starts at 0, so dips are to scale."""
-    return _step_chart("tokens per second by step", rates, failures, other, from_zero=True)
+    return _step_chart("tokens per second", noun, rates, failures, other, from_zero=True)
 
 
 def _step_chart(
     name: str,
+    noun: str,
     values: Series,
     failures: Sequence[int],
     other: Series | None,
@@ -146,36 +153,37 @@ def _step_chart(
         across = f'x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y(value):.1f}" y2="{y(value):.1f}"'
         body.append(f'<line class="grid" {across}/>')
         body.append(text(LEFT - 8, y(value) + 4, _short(value), "dim small end"))
-    for step in _ticks(first, last):
+    for step in (tick for tick in _ticks(first, last) if tick.is_integer()):
         body.append(text(x(step), height - 14, f"{step:.12g}", "dim small middle"))
     for band in bands:
         width = max(3.0, x(band.last) - x(band.first))
         area = f'x="{x(band.first):.1f}" y="{top}" width="{width:.1f}" height="{y(low) - top:.0f}"'
         body.append(f'<rect class="{band.kind}" {area}><title>{band.title}</title></rect>')
     for step in sorted(set(failures[-MOST_POINTS:])):
-        title = f"<title>a failure in step {step}</title>"
+        title = f"<title>a failure in {noun} {step}</title>"
         down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'
         body.append(f'<line class="failed" {down}>{title}</line>')
     body += [*line(beneath, "other"), *line(own, "own")]
     for point in own:
         if not math.isfinite(point.value):
-            title = f"<title>step {point.step}: {point.value}</title>"
+            title = f"<title>{noun} {point.step}: {point.value}</title>"
             place = f'cx="{x(point.step):.1f}" cy="{top}" r="4"'
             body.append(f'<circle class="wrong" {place}>{title}</circle>')
-    return _svg(name, height, body)
+    return _svg(f"{name} by {noun}", height, body)
 
 
-def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
+def slot_chart(plans: Sequence[PlanEntry], ended_at: float, loop: str = "everstep") -> str:
     """Return an SVG timeline that shows which worker process served as each rank.
 
     The ranks whose worker never changed share one row.
     """
     if not plans:
         return ""
+    noun = "TP rank" if loop == "megatron" else "slot"
     rows: dict[str, list[tuple[float, str | None]]] = {}
     for plan in plans:
         for slot, member in plan.slots.items():
-            rows.setdefault(slot, []).append((plan.at, member))
+            rows.setdefault(slot.replace("slot", noun), []).append((plan.at, member))
     changed = [slot for slot, spans in rows.items() if len(spans) > 1]
     shown = sorted(changed, key=_by_number)[:MOST_SLOTS]
     steady = len(rows) - len(shown)
@@ -184,12 +192,12 @@ def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
     length = max(ended_at - began, 1e-3)
 
     def x(at: float) -> float:
-        return 150 + (WIDTH - 150 - RIGHT) * (at - began) / length
+        return 180 + (WIDTH - 180 - RIGHT) * (at - began) / length
 
     body: list[str] = []
     for number, slot in enumerate(shown):
         y = top + number * ROW
-        body.append(text(142, y + 10, slot, "dim small end"))
+        body.append(text(172, y + 10, slot, "dim small end"))
         for (at, member), (until, _) in pairwise([*rows[slot], (ended_at, None)]):
             kind = "active" if member is not None else "empty"
             who = member or "vacant"
@@ -198,13 +206,13 @@ def slot_chart(plans: Sequence[PlanEntry], ended_at: float) -> str:
             body.append(f"<g><title>{slot}: {who}</title>{bar}</g>")
     y = top + len(shown) * ROW
     if steady:
-        words = f"{steady} {'more' if shown else 'slots'}, unchanged"
-        body.append(text(142, y + 10, words, "dim small end"))
+        words = f"{steady} {'more' if shown else noun + 's'}, unchanged"
+        body.append(text(172, y + 10, words, "dim small end"))
         body.append(rect(x(began), y, WIDTH - RIGHT - x(began), ROW - 3, 'class="steady" rx="1.5"'))
         y += ROW
     for seconds in _ticks(0, length):
         body.append(text(x(began + seconds), y + 16, f"{seconds:g} s", "dim small middle"))
-    return _svg("slots and their workers over time", y + 26, body)
+    return _svg(f"{noun}s and their workers over time", y + 26, body)
 
 
 def _svg(title: str, height: float, body: Sequence[str]) -> str:

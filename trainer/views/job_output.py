@@ -11,12 +11,12 @@ from pathlib import Path
 from everstep.elastic.launch.announcements import announced
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import FinishEntry, TookOverEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, write_lines
+from everstep.health.formatting import step_name
 from everstep.trainer.config.run import RunConfig
 
 PATIENCE_SECONDS = 10.0
@@ -33,7 +33,8 @@ def shown_job(
     above the live panel.
     """
     from everstep.trainer.views.console import console
-    from everstep.trainer.views.live import RESTARTS, view
+    from everstep.trainer.views.event_text import RESTARTS
+    from everstep.trainer.views.live import view
 
     output, loop = console(), RESTARTS if config.megatron.why_no_hooks else config.script.loop
 
@@ -54,22 +55,22 @@ def shown_leader(
     config: RunConfig, name: str, pods: AgentPods | None, notify: Callable[[str], None]
 ) -> Iterator[Listener]:
     """Yield the listener that shows the journal while the controller `name` leads."""
-    from everstep.trainer.views.live import RESTARTS, describe
+    from everstep.trainer.views.event_text import RESTARTS, Narrator
 
     loop = RESTARTS if config.megatron.why_no_hooks else config.script.loop
+    narrator = Narrator(loop)
 
     def line(entry: JournalEntry) -> str | None:
-        # Unlike a launcher's output, this has no steps, and its reader may not know the hosts.
+        # Unlike a launcher's output, this has neither the steps nor a last line.
+        own = None
         match entry:
             case ResumedEntry():
-                return f"Generation {entry.generation} is training, from step {entry.step} on."
-            case FailureEntry(host=str(host)):
-                return f"{describe(entry, loop)} Its host is {host}."
+                own = f"The job is training, from {step_name(entry.step, loop)} on."
             case TookOverEntry():
-                return f"{name} is now the leading controller."
+                own = f"{name} is now the leading controller."
             case FinishEntry():
-                return f"The job has ended ({entry.outcome}): {entry.reason}"
-        return describe(entry, loop)
+                own = f"The job has ended ({entry.outcome}): {entry.reason}"
+        return "\n".join(filter(None, (own, narrator.tell(entry)))) or None
 
     with announced(line, notify, name, pods) as listener:
         yield listener

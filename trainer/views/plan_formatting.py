@@ -13,11 +13,10 @@ from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.elastic.planning.own_loop.forecast import Forecast, ReplicasAlike
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.health.events import DeviceId
-from everstep.health.formatting import counted
+from everstep.health.formatting import counted, with_period
 from everstep.ntp.layout.atoms import Axis
 from everstep.ntp.layout.ranges import Range
 from everstep.ntp.layout.senders import atom_name
-from everstep.trainer.views.progress_text import with_period
 
 UNITS = ("B", "kB", "MB", "GB", "TB", "PB")
 

@@ -1,6 +1,7 @@
 """Text about a job's progress, shared by the log, the live panel, the status and the report.
 
-Steps count from 0, as in files and checkpoints, so a job of 60 steps ends with ``step 59/59``.
+A job of 60 steps ends with ``iteration 60/60`` as in Megatron's log, but with ``step 59/59`` on
+everstep's loop.
 """
 
 import math
@@ -11,27 +12,19 @@ from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.journal.requests import ScaledEntry
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed import Speed
-from everstep.health.formatting import counted, duration
+from everstep.health.formatting import counted, duration, step_name, step_noun, step_number
 
 SLOWEST_SHARE = 0.8
 """A replica is named as the slowest only if it was the slowest in this fraction of recent steps."""
 
 
-def with_period(text: str) -> str:
-    """End a one-line message with a period, which an inserted reason may already have."""
-    return text if "\n" in text or text.endswith((".", "?", "!")) else f"{text}."
-
-
 def progress_rows(found: Progress | None, loop: str = "everstep") -> dict[str, str]:
-    """Return the known training metrics as text, by label.
-
-    On Megatron's loop they include the iteration, which counts from 1 as in Megatron's log.
-    """
+    """Return the known training metrics as text, by label."""
     if found is None:
         return {}
+    last = f"/{step_number(found.steps - 1, loop)}" if found.steps else ""
     rows = {
-        "step": f"{found.step}/{found.steps - 1}" if found.steps else str(found.step),
-        "iteration": str(found.step + 1) if loop == "megatron" else "",
+        step_noun(loop): f"{step_number(found.step, loop)}{last}",
         "loss": _loss(found.loss),
         **rates_of(found),
         "time left": duration(found.seconds_left) if found.seconds_left else "",
@@ -41,15 +34,15 @@ def progress_rows(found: Progress | None, loop: str = "everstep") -> dict[str, s
         "validation loss": (
             ""
             if found.valid_step is None
-            else f"{_loss(found.valid_loss)} (step {found.valid_step})"
+            else f"{_loss(found.valid_loss)} ({step_name(found.valid_step, loop)})"
         ),
     }
     return {name: value for name, value in rows.items() if value}
 
 
-def line_of(found: Progress | None) -> str:
+def line_of(found: Progress | None, loop: str = "everstep") -> str:
     """Return the training metrics as one log line."""
-    return "  ".join(f"{name} {value}" for name, value in progress_rows(found).items())
+    return "  ".join(f"{name} {value}" for name, value in progress_rows(found, loop).items())
 
 
 def snapshots_of(
@@ -66,15 +59,15 @@ def snapshots_of(
     where = (
         "on two nodes"
         if copies > 1
-        else "only in the agent's memory on this host. If the host or its agent is lost, the job "
-        "resumes from its last checkpoint"
+        else "only in the agent's memory on this host. If the host or its agent is lost, so is "
+        "all training that is not saved on disk"
     )
     if interval is None:
         return where
     if interval <= 1:
-        return f"after every step, {where}"
+        return f"after every iteration, {where}"
     why = why_snapshots_are_rare(cause, has_buddy=copies > 1)
-    return f"only every {interval:g} steps ({why}), {where}"
+    return f"only every {interval:g} iterations ({why}), {where}"
 
 
 def why_snapshots_are_rare(cause: str | None, *, has_buddy: bool = False) -> str:

@@ -6,6 +6,15 @@ from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.health.formatting import counted, duration
 from everstep.trainer.config.megatron import MegatronConfig
 
+STAGES = {
+    "quiesce": "stop",
+    "leave": "stop",
+    "rebuild": "set up",
+    "reshard": "load",
+    "first_step": "first iteration",
+}
+"""What the journal's stages of a recovery do on Megatron's loop."""
+
 
 def how_ranks_recover(megatron: MegatronConfig) -> str:
     """Say whether healthy ranks will keep their processes, for a dry run."""
@@ -31,4 +40,4 @@ def what_was_kept(entry: RanksKeptEntry) -> str:
 def stage_times(entry: RanksKeptEntry) -> str:
     """List the duration of each stage of a recovery."""
     stages = entry.seconds.items()
-    return ", ".join(f"{name.replace('_', ' ')} {duration(seconds)}" for name, seconds in stages)
+    return ", ".join(f"{STAGES.get(name, name)} {duration(seconds)}" for name, seconds in stages)

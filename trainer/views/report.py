@@ -14,27 +14,40 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+import yaml
+
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordinates, forecast
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import HangEntry
-from everstep.elastic.protocol.journal.job import StartEntry
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
     RanksKeptEntry,
 )
-from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry, ScriptErrorEntry
-from everstep.elastic.run_files.job_stats import JobStats, Told
+from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
+from everstep.elastic.run_files.attention import attention_for
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.incident import Incident, time_of_day
+from everstep.elastic.run_files.incident_history import IncidentHistory
+from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
-from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
-from everstep.health.formatting import counted, duration
+from everstep.elastic.store.job_clock import HostClocks
+from everstep.health.formatting import (
+    counted,
+    duration,
+    step_name,
+    step_noun,
+    step_number,
+    with_period,
+)
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.config.scopes import used_by_megatron
 from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
 from everstep.trainer.views.charts import Band, Series, loss_chart, slot_chart, throughput_chart
 from everstep.trainer.views.own_loop.plan_svg import draw
@@ -46,16 +59,13 @@ from everstep.trainer.views.progress_text import (
     rates_of,
     replicas_of,
     snapshots_of,
-    with_period,
 )
-from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
-from everstep.trainer.views.spikes_text import batch_names, rollback_of, step_name
+from everstep.trainer.views.recoveries_text import STAGES, stage_times, what_was_kept
+from everstep.trainer.views.spikes_text import batch_names, rollback_of
 from everstep.trainer.views.status import open_run, status_now
+from everstep.trainer.views.status_rows import protection_of
 
-NO_WORK = (
-    '<p class="dim">The table shows the time without training, by recovery phase. The time to '
-    "recover also includes the first step after the recovery.</p>"
-)
+NO_WORK = '<p class="dim">The table shows the time without training, by recovery phase.</p>'
 BANDS = '<p class="dim">Amber bands mark spikes and NaNs, and gray ones skipped iterations.</p>'
 MOST_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
@@ -118,10 +128,11 @@ STATES = {
     State.HALTED: "gaps between launches",
 }
 OF_MEGATRON_LOOP = {
+    State.CHECKPOINT: "blocking checkpoint saves, and the script's exit",
     State.QUIESCE: "stopping all ranks",
     State.PLAN: "planning the new layout, and waiting for GPUs",
     State.REBUILD: "starting the script, process groups and model",
-    State.RESHARD: "loading the snapshot",
+    State.RESHARD: "loading the snapshot or checkpoint",
     State.RESUME: "building data loaders and taking the first snapshot",
 }
 """The categories of the time breakdown that have a different meaning on Megatron's loop."""
@@ -133,24 +144,25 @@ CAUSES = (
     "checkpoint saves",
 )
 """The labels of the causes of lost time, in the order of the fields of `Cost`."""
-KEPT = Told | StartEntry | CheckpointEntry | RanksKeptEntry
+KEPT = PlanEntry | RestartEntry | StartEntry | CheckpointEntry | RanksKeptEntry
 
 
 @dataclass(slots=True)
 class _Run:
     """The data of a run that the report needs."""
 
-    stats: JobStats = field(default_factory=JobStats)
+    stats: JobStats = field(
+        default_factory=lambda: JobStats(history=IncidentHistory(keeps_all=True))
+    )
     losses: Series = field(default_factory=Series)
     rates: Series = field(default_factory=Series)
     """The tokens per second of each step."""
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
     """Totals over the steps, by GPU count and peak FLOP/s. A run may have millions of steps."""
-    stalls: list[float] = field(default_factory=list)
-    """The seconds for which each checkpoint save blocked training."""
+    stalls: dict[int, float] = field(default_factory=dict)
+    """The seconds for which each save blocked training, by the step that waited for it."""
     told: list[JournalEntry] = field(default_factory=list)
     """All journal entries of the types in `KEPT`."""
-    script_errors: list[ScriptErrorEntry] = field(default_factory=list)
     anomalies: list[AnomalyEntry | RollbackEntry] = field(default_factory=list)
     """The numerical faults, and the rollbacks and skips."""
     spikes: dict[int, int] = field(default_factory=dict)
@@ -158,16 +170,22 @@ class _Run:
     torn: tuple[str, ...] = ()
     """The files whose last line is incomplete."""
 
+    def add_save(self, save: CheckpointEntry) -> None:
+        """Add a save, which no line of steps.jsonl has if a failure or the end followed it."""
+        if seconds := save.stall_seconds or save.blocked_seconds:
+            self.stalls[save.step + 1] = seconds
+
     def add_step(self, line: StepLine) -> None:
         """Add a line of steps.jsonl to the curves and totals."""
-        self.losses.add(line["step"], line["loss"])
+        number = step_number(line["step"], self.stats.loop)
+        self.losses.add(number, line["loss"])
         if line["spike_since"] is not None:
             self.spikes[line["spike_since"]] = line["step"]
         if line["save_seconds"]:
-            self.stalls.append(line["save_seconds"])
+            self.stalls[line["step"]] = line["save_seconds"]
         if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
             return
-        self.rates.add(line["step"], line["tokens"] / seconds)
+        self.rates.add(number, line["tokens"] / seconds)
         # Steps that an older version wrote lack the GPUs and FLOPs, so they are summed separately.
         gpus, peak = key = line["gpus"], line["peak_flops"]
         if key not in self.sums:
@@ -189,41 +207,39 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     stats = run.stats
     status = status_now(stats, run_dir)
     plans = [entry for entry in run.told if isinstance(entry, PlanEntry)]
-    failures = summarize_failures(run.told)
-    failed_in = [failure["at_step"] for failure in failures]
+    incidents, loop, noun = stats.history.incidents, status.loop, step_noun(status.loop)
+    failed_in = [step_number(it.step, loop) for it in incidents if it.step is not None]
     compared = (
         "" if other is None else f'<p class="dim">The gray curve is {escape(str(other))}.</p>'
     )
-    hangs = [(e.step, e.cause, e.reason) for e in run.told if isinstance(e, HangEntry)]
     slowest = [
         (device, ratio, stats.slow[device].reason if device in stats.slow else "")
         for device, ratio in status.slowest_devices.items()
     ]
     is_megatrons = status.loop == "megatron"
-    errors = [(entry.step, entry.member, entry.error) for entry in run.script_errors]
     drawings = "" if is_megatrons else _drawings(run_dir, plans)
     bands = _bands(run, status)
-    losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None, bands)
-    rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None)
+    losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None, bands, noun)
+    rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None, noun)
     spent = {State(state): seconds for state, seconds in status.time_breakdown.items()}
-    cost = restart_cost(spent, stats.time_breakdown, run.told, run.stalls)
+    cost = restart_cost(spent, stats.time_breakdown, run.told, [*run.stalls.values()])
     parts = [
-        _head(status, plans, failures),
+        _head(status, plans, incidents),
         _notes(run),
+        _section("Incidents", _incidents(incidents) + _kinds(incidents, status)),
         _section("Loss", _wide(losses), compared + (BANDS if bands else "")),
         _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies, status.loop)),
-        _section("Throughput", _wide(rates), _mean_speed(run, bool(failures)) + compared),
+        _section("Throughput", _wide(rates), _mean_speed(run, bool(failed_in)) + compared),
         _section("Time breakdown", _time(status)),
-        _section("Compared with checkpoint and restart", _restarting(cost) if cost else ""),
-        _section("Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, stats.last_at))),
-        _section("Failures", _kinds(failures, status) + _failures(failures)),
-        _section("Script errors", _table(("step", "worker", "error"), (0,), errors)),
-        _section("Hangs", _table(("step", "cause", "details"), (0,), hangs)),
+        _section("Compared with checkpoint and restart", _restarting(cost, noun) if cost else ""),
+        _section(
+            "Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, stats.last_at, loop))
+        ),
         _section("Slowest GPUs", _table(("GPU", "relative compute time", ""), (1,), slowest)),
-        _section("Recoveries", _recoveries(stats.time_breakdown.recoveries), NO_WORK),
+        _section("Recoveries", _recoveries(stats.time_breakdown.recoveries, loop), NO_WORK),
         _section("Kept through recoveries", _kept(run.told)),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
-        _configuration(run_dir),
+        _configuration(run_dir, stats),
     ]
     title = escape(f"{status.job}: {status.condition}")
     return "\n".join(
@@ -247,10 +263,8 @@ def _read(run_dir: Path) -> _Run:
                 run.add_step(line)
         elif isinstance(batch, KEPT):
             run.told.append(batch)
-            if isinstance(batch, CheckpointEntry) and batch.stall_seconds:
-                run.stalls.append(batch.stall_seconds)
-        elif isinstance(batch, ScriptErrorEntry):
-            run.script_errors.append(batch)
+            if isinstance(batch, CheckpointEntry):
+                run.add_save(batch)
         elif isinstance(batch, RollbackEntry) or (
             isinstance(batch, AnomalyEntry) and batch.kind != AnomalyKind.USER_CODE
         ):
@@ -271,14 +285,13 @@ def _notes(run: _Run) -> str:
     return "".join(f'<p class="dim">{escape(note)}</p>' for note in notes)
 
 
-def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict[str, Any]]) -> str:
+def _head(status: JobStatus, plans: Sequence[PlanEntry], incidents: Sequence[Incident]) -> str:
     stats = {
         **progress_rows(status.progress, status.loop),
-        "steps lost": f"{sum(plan.lost_steps for plan in plans):,}",
-        "steps redone": f"{sum(bool(plan.redone) for plan in plans):,}",
+        **_repeated(status, plans, incidents),
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
-        "failures": f"{len(failures):,}",
-        "mean time to recover": _time_to_recover(failures) or "none",
+        "incidents": f"{len(incidents):,}",
+        "mean time to recover": _time_to_recover(incidents) or "none",
         **delays_of(status.progress, status.slowest_nodes),
     }
     shown = "".join(
@@ -290,20 +303,29 @@ def _head(status: JobStatus, plans: Sequence[PlanEntry], failures: Sequence[dict
         status.why_no_snapshots,
         status.snapshot_interval_cause,
     )
-    loop = (
-        f'<p class="dim">Megatron\'s training loop. Snapshots: {snapshots}.</p>'
-        if snapshots
-        else ""
-    )
+    loop = f'<p class="dim">Snapshots: {escape(snapshots)}.</p>' if snapshots else ""
     if status.protection is not None:
-        loop += f'<p class="dim">{escape(str(status.protection))}</p>'
+        loop += f'<p class="dim">Level of protection: {escape(protection_of(status))}</p>'
     if status.why_no_guests:
         note = with_period(f"No guests: {no_guests(status.why_no_guests)}")
         loop += f'<p class="dim">{escape(note)}</p>'
+    action = attention_for(status, HostClocks("").wall())
     return (
-        f"<h1>{escape(status.job)}: {status.condition}</h1>"
+        f"<h1>{escape(status.job)}: {status.condition}</h1><p>Action: {escape(str(action))}</p>"
         f'<p class="dim">{escape(status.reason)}</p>{loop}<dl class="figures">{shown}</dl>'
     )
+
+
+def _repeated(
+    status: JobStatus, plans: Sequence[PlanEntry], incidents: Sequence[Incident]
+) -> dict[str, str]:
+    if status.loop != "megatron":
+        return {
+            "steps lost": f"{sum(plan.lost_steps for plan in plans):,}",
+            "steps redone": f"{sum(bool(plan.redone) for plan in plans):,}",
+        }
+    repeated = sum(incident.repeated_steps for incident in incidents)
+    return {"iterations repeated after incidents": f"{repeated:,}"} if status.sees_steps else {}
 
 
 def _section(title: str, content: str, note: str = "") -> str:
@@ -324,7 +346,10 @@ def _bands(run: _Run, status: JobStatus) -> list[Band]:
     for step, kind in kinds.items():
         title = escape(f"{kind} in {step_name(step, loop)}")
         bands.append(Band(step, run.spikes.get(step, step), "spike", title))
-    return bands
+    return [
+        band._replace(first=step_number(band.first, loop), last=step_number(band.last, loop))
+        for band in bands
+    ]
 
 
 def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> str:
@@ -340,6 +365,10 @@ def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> st
     return _table(("when", "event", "response", "details"), (), rows)
 
 
+def _state_name(state: State, loop: str) -> str:
+    return STAGES.get(state, state) if loop == "megatron" else state
+
+
 def _time(status: JobStatus) -> str:
     """Return the time breakdown as a waterfall chart, in which each bar starts where the last
     ends."""
@@ -347,11 +376,15 @@ def _time(status: JobStatus) -> str:
     rows: list[str] = []
     before = 0.0
     meanings = STATES | OF_MEGATRON_LOOP if status.loop == "megatron" else STATES
-    for state, meaning in meanings.items():
+    for state, words in meanings.items():
+        meaning = words.replace("step", step_noun(status.loop))
         share = status.time_breakdown.get(state, 0.0) / total if total else 0.0
         if share > 0:
             place = f"margin-left:{before:.2%};width:{share:.2%}"
-            cells = _cells((state, meaning, duration(share * total), f"{share:.1%}"), (2, 3))
+            cells = _cells(
+                (_state_name(state, status.loop), meaning, duration(share * total), f"{share:.1%}"),
+                (2, 3),
+            )
             rows.append(
                 f'<tr>{cells}<td class="track"><div class="bar {state}" style="{place}"></div>'
                 "</td></tr>"
@@ -363,14 +396,14 @@ def _time(status: JobStatus) -> str:
 def _mean_speed(run: _Run, has_failures: bool) -> str:
     speed = speed_of(list(run.sums.values()))
     known = (f"{value} {name}" for name, value in rates_of(speed).items() if value)
-    marks = " Dashed lines mark failures." if has_failures else ""
+    marks = " Dashed lines mark incidents." if has_failures else ""
     return (
-        f'<p class="dim">The curve shows tokens per second by step.{marks} The mean over all '
-        f"steps, including recoveries, is {', '.join(known)}.</p>"
+        f'<p class="dim">The curve shows tokens per second.{marks} The mean over the whole '
+        f"run, including recoveries, is {', '.join(known)}.</p>"
     )
 
 
-def _restarting(cost: RestartCost) -> str:
+def _restarting(cost: RestartCost, noun: str) -> str:
     """Compare the cost of the run's failures with an estimate for checkpoint and restart."""
     rows = [
         (cause, duration(own), duration(other))
@@ -393,10 +426,10 @@ def _restarting(cost: RestartCost) -> str:
         saves = (
             f"A save blocks training for {duration(cost.stall)}, as in this run. This run has too "
             f"few checkpoints to measure their interval, so the job saves every {interval}. That "
-            "is Young's optimum for these failures, but at least one step."
+            f"is Young's optimum for these failures, but at least one {noun}."
         )
     else:
-        saves = "This run measured no save, so the job saves after every step, at no cost."
+        saves = f"This run measured no save, so the job saves after every {noun}, at no cost."
     assumptions = (
         f"The job needs {counted(cost.restarts, 'restart')}. A restart takes "
         f"{duration(cost.startup)}, as long as this run's startup.",
@@ -404,7 +437,7 @@ def _restarting(cost: RestartCost) -> str:
         "A failure loses half a checkpoint interval, and at most the work since the last restart.",
         "The job detects failures as quickly as this run did, and never waits for a spare or in a "
         "scheduler's queue.",
-        "A step takes as long as this run's steps with all GPUs.",
+        "The job trains as fast as this run did with all GPUs.",
     )
     head = ("time lost to", "this run", "checkpoint and restart (estimate)")
     listed = "".join(f"<li>{escape(assumption)}</li>" for assumption in assumptions)
@@ -416,61 +449,58 @@ def _restarting(cost: RestartCost) -> str:
     )
 
 
-def _kinds(failures: Sequence[dict[str, Any]], status: JobStatus) -> str:
-    """Return a table of the frequency and the recovery time of each kind of failure."""
-    by_kind: dict[str, list[dict[str, Any]]] = defaultdict(list)
-    for failure in failures:
-        by_kind[failure["kind"]].append(failure)
+def _incidents(incidents: Sequence[Incident]) -> str:
+    rows = [(it, " > ".join(filter(None, (it.log_file, *it.log)))) for it in incidents]
+    return _table(("time, place, cause and cost", "log"), (), rows)
+
+
+def _kinds(incidents: Sequence[Incident], status: JobStatus) -> str:
+    """Return a table of the frequency and the recovery time of each kind of incident."""
+    by_kind: dict[str, list[Incident]] = defaultdict(list)
+    for incident in incidents:
+        by_kind[incident.kind].append(incident)
     wall_clock = sum(status.time_breakdown.values())
     rows = [
         (kind, f"{len(found):,}", _time_to_recover(found), duration(wall_clock / len(found)))
         for kind, found in sorted(by_kind.items(), key=lambda item: -len(item[1]))
     ]
-    head = ("kind", "failures", "mean time to recover", "mean time between failures")
+    head = ("kind", "incidents", "mean time to recover", "mean time between them")
     return _table(head, (1, 2, 3), rows)
 
 
-def _failures(failures: Sequence[dict[str, Any]]) -> str:
-    rows = [(failure["line"], " > ".join(failure["log"])) for failure in failures]
-    return _table(("failure, cause and recovery", "worker's log"), (), rows)
-
-
-def _time_to_recover(failures: Sequence[dict[str, Any]]) -> str:
-    """Format the mean time to recover from the failures, or return an empty string if it is
-    unknown.
-    """
-    took = [
-        failure["recover_seconds"] for failure in failures if failure["recover_seconds"] is not None
-    ]
+def _time_to_recover(incidents: Sequence[Incident]) -> str:
+    """Format the mean time until training resumed, or return "" if it is unknown."""
+    took = [incident.seconds for incident in incidents if incident.seconds is not None]
     return duration(sum(took) / len(took)) if took else ""
 
 
 def _kept(entries: Sequence[JournalEntry]) -> str:
     rows = [
-        (entry.generation, what_was_kept(entry), "; ".join(entry.reasons), stage_times(entry))
+        (time_of_day(entry.at), what_was_kept(entry), "; ".join(entry.reasons), stage_times(entry))
         for entry in entries
         if isinstance(entry, RanksKeptEntry)
     ]
-    return _table(("generation", "kept", "why not more", "stages"), (0,), rows)
+    return _table(("time", "kept", "why not more", "stages"), (), rows)
 
 
-def _recoveries(recoveries: Sequence[Recovery]) -> str:
+def _recoveries(recoveries: Sequence[Recovery], loop: str) -> str:
     rows = [
         (
-            ", ".join(str(failure.device) for failure in recovery.failures) or "no failure",
+            ", ".join(dict.fromkeys(it.device for it in recovery.failures if it.device))
+            or "no GPU",
             *(duration(recovery.seconds[state]) for state in RECOVERING),
             duration(recovery.total),
         )
         for recovery in recoveries
     ]
-    head = ("cause", *RECOVERING, "total")
+    head = ("failed", *(_state_name(state, loop) for state in RECOVERING), "total")
     return _table(head, range(1, len(head)), rows)
 
 
 def _plans(plans: Sequence[PlanEntry], is_megatrons: bool) -> str:
     rows = [
         (
-            plan.generation,
+            time_of_day(plan.at) if is_megatrons else plan.generation,
             plan.action,
             _replicas(plan) if is_megatrons else _active_slots(plan),
             f"{plan.throughput:.1%}",
@@ -478,9 +508,10 @@ def _plans(plans: Sequence[PlanEntry], is_megatrons: bool) -> str:
         )
         for plan in plans
     ]
-    layout = "layout" if is_megatrons else "TP by replica"
-    table = _table(("generation", "action", layout, "throughput", "reason"), (0, 3), rows)
-    return f"<details><summary>{len(plans)} generations</summary>{table}</details>" if plans else ""
+    when, layout = ("time", "layout") if is_megatrons else ("generation", "TP by replica")
+    title = counted(len(plans), "plan" if is_megatrons else "generation")
+    table = _table((when, "action", layout, "throughput", "reason"), (0, 3), rows)
+    return f"<details><summary>{title}</summary>{table}</details>" if plans else ""
 
 
 def _replicas(plan: PlanEntry) -> str:
@@ -536,12 +567,17 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
     return "".join(drawn)
 
 
-def _configuration(run_dir: Path) -> str:
+def _configuration(run_dir: Path, stats: JobStats) -> str:
     try:
         content = (run_dir / "config.yaml").read_text(errors="replace")
     except OSError:
         return ""
+    if stats.loop == "megatron":
+        content = yaml.safe_dump(used_by_megatron(read_config(run_dir)), sort_keys=False)
     text = f"<details><summary>config.yaml</summary><pre>{escape(content)}</pre></details>"
+    if stats.updated:
+        updated = escape(yaml.safe_dump(dict(stats.updated), sort_keys=False))
+        text += f"<details open><summary>Changed by updates</summary><pre>{updated}</pre></details>"
     return f"<h2>Configuration</h2>{text}"
 
 

@@ -7,11 +7,7 @@ from collections.abc import Iterable, Iterator
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.status import JobStatus
-
-
-def step_name(step: int, loop: str) -> str:
-    """Name a step as the loop's own log does."""
-    return f"iteration {step + 1}" if loop == "megatron" else f"step {step}"
+from everstep.health.formatting import step_name
 
 
 def batch_names(ranges: Iterable[tuple[int, int]], loop: str) -> str:

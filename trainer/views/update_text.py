@@ -13,7 +13,7 @@ from everstep.elastic.protocol.journal.requests import (
     UpdateRevertedEntry,
     UpdateSkippedEntry,
 )
-from everstep.trainer.views.progress_text import with_period
+from everstep.health.formatting import with_period
 
 _SENTENCES: dict[type[JournalEntry], str] = {
     UpdateRequestedEntry: "A worker is checking update {id} while training continues",

@@ -231,7 +231,7 @@ class MegatronEnding:
         if not ended.is_early and (job.ending is None or job.ending.outcome not in FINAL_OUTCOMES):
             if steps < job.shape.steps:
                 return end(job.phases, "completed", f"the script ended after iteration {steps}")
-            return end(job.phases, "completed", f"all {steps} steps are committed")
+            return end(job.phases, "completed", f"all {steps} iterations are committed")
         return self.finish(State(ended.step))
 
     def finish(self, state: State | None, problem: str = "") -> list[Effect]:

@@ -326,13 +326,13 @@ class MegatronJob(Job):
         has begun, because a recovery restarts all ranks and none would report the result again.
         """
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
-            self._fail_trial(f"{describe(anomaly)}: {anomaly.reason}")
+            self._fail_trial(f"{describe(anomaly, 'megatron')}: {anomaly.reason}")
             return []
         if result := self.anomalies.record(anomaly):
             result += self._results.count_transient(anomaly, now)
         if not result or anomaly.generation != max(self.plans):
             return result
-        cause = f"{describe(anomaly)}: {anomaly.reason}"
+        cause = f"{describe(anomaly, 'megatron')}: {anomaly.reason}"
         if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
             self._stop_for(cause, now)
         result += self._results.remedy(anomaly, cause)
@@ -634,7 +634,7 @@ class MegatronJob(Job):
         snapshots = structs.replace(plan.snapshots, between_failures=between_failures)
         reason = plan.reason
         if self.commits.trained >= plan.resume_step:
-            reason += f"; training had got past step {self.commits.trained}"
+            reason += f"; training had got past iteration {self.commits.trained + 1}"
         return structs.replace(plan, snapshots=snapshots, reason=reason)
 
     def await_adoption(self, involved: Iterable[Member]) -> None:

@@ -211,7 +211,7 @@ class RecoveryChecks:
         plan = self._with_earlier_batches(replace(plan, snapshots=snapshots), check)
         if check is None or check.known is None:
             return plan
-        why = f"step {check.known.step} is repeated to check the recovery"
+        why = f"iteration {check.known.step + 1} is repeated to check the recovery"
         return replace(plan, reason=f"{plan.reason}; {why}")
 
     def _with_earlier_batches(self, plan: Plan, check: Check | None) -> Plan:

@@ -131,7 +131,8 @@ class MegatronSaves(Saves):
         if is_behind or now < failed_at + fraction * self._settings.timeout_seconds:
             return effects
         self._failed = None
-        return [*effects, self.ask(committed, f"the save of step {failed.step} failed", now)]
+        why = f"the save of iteration {failed.step + 1} failed"
+        return [*effects, self.ask(committed, why, now)]
 
     def _record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
         """Count a failed attempt. Only one rank reports it, and a last save may have many."""

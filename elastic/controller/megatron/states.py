@@ -185,7 +185,7 @@ class MegatronStates:
         if (state := newest_state(self.loadable())) is not None:
             return state
         newest = max(self.committed, plan.resume_step - 1 if plan else -1)
-        lost = self.why_back or f"no snapshot of step {newest} is left"
+        lost = self.why_back or f"no snapshot of iteration {newest + 1} is left"
         has_resumed = rules.saved is not None or rules.snapshot_on_disk is not None
         has_saved = plan is not None and (self._job.tiers.has_saved or bool(self.writes.written))
         if has_resumed or (has_saved and not rules.first_step):

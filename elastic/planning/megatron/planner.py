@@ -88,7 +88,7 @@ class State:
             if self.step >= 0:
                 return f"the checkpoint of iteration {self.step + 1} that the script loads"
             return "the initial state that the script's flags specify"
-        return f"the snapshot of step {self.step} in {self.folder or 'host memory'}"
+        return f"the snapshot of iteration {self.step + 1} in {self.folder or 'host memory'}"
 
 
 def states_in_memory(memory: Mapping[int, Iterable[HeldSnapshot]]) -> list[State]:
@@ -302,6 +302,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     else:
         idle = len(workers) - len(placement)
         action, words = explain_change(before, rows, (), situation.preferred, shape.stages, idle)
+        words = words.replace(" slot ", " TP rank ")
     if state.is_on_disk or state.step < restart.committed:
         action = Action.RESTORE
     changes = [] if situation.is_resized and len(placement) == shape.workers else [words]
@@ -379,7 +380,7 @@ def _resumption(restart: Restart, rollback: str | None) -> str:
     if rollback is not None:
         return f"{rollback}, so {text}"
     if state.step < restart.committed:
-        return f"no complete snapshot of step {restart.committed} is left, so {text}"
+        return f"no complete snapshot of iteration {restart.committed + 1} is left, so {text}"
     return text
 
 

@@ -62,6 +62,9 @@ class FailureEntry(JournalEntry, frozen=True, kw_only=True, tag="failure"):
     """The host name or Kubernetes node of the GPU or node that failed."""
     gpu: str | UnsetType = UNSET
     """The UUID of the GPU that failed."""
+    worker_step: int | UnsetType = UNSET
+    """The step that the worker's last heartbeat named. It may be ahead of `at_step`, because the
+    controller hears of Megatron's iterations late."""
 
 
 class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_failed"):

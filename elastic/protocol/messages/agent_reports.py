@@ -178,6 +178,8 @@ class Failed(msgspec.Struct, frozen=True, tag="Failed", array_like=True):
     fault_at: float | None
     fault_phase: str | None
     fault_step: int | None = None
+    worker_step: int | None = None
+    """The step that the worker's last heartbeat named."""
 
     @property
     def member(self) -> Member:

@@ -68,7 +68,7 @@ class WeightsNotFinite(FloatingPointError):
 
     def __init__(self, step: int, parameter: str) -> None:
         super().__init__(
-            f"The update of step {step} left {parameter} with values that are not finite."
+            f"The update of iteration {step + 1} left {parameter} with values that are not finite."
         )
         self.step = step
 

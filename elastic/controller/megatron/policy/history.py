@@ -200,9 +200,9 @@ class History:
             return f"the command failed {times} times in a row soon after its start, with {text}"
         first, *_, step = sorted(attempt.step for attempt in attempts)
         if attempts != self.alike:
-            return f"{times} attempts committed no step, and the last ended with: {text}"
+            return f"{times} attempts committed no iteration, and the last ended with: {text}"
         is_one_step = attempts == self.in_same_step or first == step
-        steps = f"step {step}" if is_one_step else f"steps {first} to {step}"
+        steps = f"iteration {step + 1}" if is_one_step else f"iterations {first + 1} to {step + 1}"
         if error.kind is ErrorKind.EXCEPTION:
             return f"the script failed {times} times in {steps}: {text}"
         return f"{times} attempts to get past {steps} failed with the same error: {text}"

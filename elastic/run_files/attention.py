@@ -1,0 +1,182 @@
+"""Decides from a job's status whether it trains, and whether anyone must act. Pure.
+
+Alerts carry the advice as a label, so it has nothing that changes by the second.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.run_files.incident import Incident, on_host, time_of_day
+from everstep.elastic.run_files.job_stats import ENDED, Condition
+from everstep.elastic.run_files.status import JobStatus
+from everstep.health.events import FaultKind
+
+REQUEUE_SECONDS: Final = 900.0
+"""The time that a scheduler gets to start a saved job again."""
+_SCHEDULER: Final = "the scheduler (`squeue`, `kubectl get pods`)"
+_LAUNCH: Final = "launch the job again with the same command"
+_REMEDIES: Final[dict[str, str]] = {
+    ErrorKind.EXCEPTION: "Fix the error in the script, its flags or its data.",
+    ErrorKind.STORAGE: "Repair the storage that the error names, or its mount.",
+    ErrorKind.CONNECTION: "Check the network between the nodes, with NCCL_DEBUG=WARN if need be.",
+    ErrorKind.MEMORY: "Use smaller microbatches, recomputation or more model parallelism.",
+    ErrorKind.ASSERT: "Check the samples, and find the kernel with CUDA_LAUNCH_BLOCKING=1.",
+    ErrorKind.MISMATCH: "Fix the script, whose ranks run different collectives.",
+    ErrorKind.HANG: "Find where the ranks wait, from the stacks in the journal's hang events.",
+}
+_AFTER_ENDING: Final = {
+    Condition.FAILED: "Check the run directory's disk, and read logs/errors.log.",
+    Condition.RESUME_TO_DISAMBIGUATE: "Add a spare or use other GPUs, to trace the wrong result.",
+    Condition.FAILED_ON_RESULT_VALIDATION: (
+        "Skip the data with `everstep rollback`, or lower the learning rate."
+    ),
+}
+
+
+class Urgency(StrEnum):
+    """How soon somebody must act."""
+
+    NONE = "none"
+    SOON = "soon"
+    NOW = "now"
+
+
+class Attention(msgspec.Struct, frozen=True):
+    """Whether a job trains, how soon somebody must act, and what they should do."""
+
+    is_training: bool
+    urgency: Urgency
+    advice: str
+
+    def __str__(self) -> str:
+        if self.urgency is Urgency.NONE:
+            return f"None needed. {self.advice}".strip()
+        return f"Needed {self.urgency}. {self.advice}"
+
+
+def attention_for(status: JobStatus, now: float) -> Attention:
+    """Return what the job needs at the time `now`."""
+    # A job that keeps failing also passes through these conditions in each attempt.
+    is_running = status.condition in (Condition.STEPPING, Condition.DEGRADED)
+    if is_running and not status.repeated_failure:
+        return Attention(True, *_while_training(status))
+    if status.condition in ENDED:
+        return Attention(False, *_after_ending(status, now))
+    return Attention(False, *_while_not_training(status))
+
+
+def _while_training(status: JobStatus) -> tuple[Urgency, str]:
+    chores = [*_lost_hardware(status), *_suspects(status)]
+    if status.spike_since is not None:
+        chores.append("Watch the loss spike, and use `everstep rollback` if it does not end.")
+    if status.failed_saves:
+        storage = (
+            "Repair the checkpoint storage, or free space on it. Do not stop the job: its newest "
+            "state is only in memory, and it saves again by itself."
+        )
+        return Urgency.NOW, " ".join((storage, *chores))
+    if chores:
+        return Urgency.SOON, " ".join((*chores, "Leave the job running."))
+    last = _last_stop(status)
+    if last is None:
+        return Urgency.NONE, ""
+    advice = "The job has recovered by itself."
+    if last.device and last.kind in tuple(FaultKind):
+        advice += f" If {last.where} fails again, run `everstep health check` there."
+    return Urgency.NONE, advice
+
+
+def _while_not_training(status: JobStatus) -> tuple[Urgency, str]:
+    if status.missing_workers and (status.condition is Condition.SILENT or status.pods):
+        return Urgency.NOW, (
+            f"The job has not started, because it lacks {status.missing_workers} of its workers. "
+            f"Ask {_SCHEDULER} why their nodes do not run, and read those nodes' output."
+        )
+    if status.condition is Condition.SILENT:
+        return Urgency.NOW, (
+            f"Ask {_SCHEDULER} whether the job still runs. If not, {_LAUNCH}. If it does, check "
+            "its controllers, and the storage of the run directory."
+        )
+    if status.waits_until is not None:
+        waits = (
+            "The job continues by itself once it has enough GPUs, and gives up at "
+            f"{time_of_day(status.waits_until)}."
+        )
+        return Urgency.NOW, " ".join((*([*_lost_hardware(status)] or ["Add nodes."]), waits))
+    last = _last_stop(status)
+    has_repeated = last is not None and last.is_open and last.times > 1
+    if status.repeated_failure or (has_repeated and status.condition is Condition.RECOVERING):
+        return Urgency.NOW, f"{_remedy(status)} Leave the job running, as it tries again by itself."
+    if status.condition is Condition.WAITING_FOR_DATA:
+        return Urgency.SOON, "Check the storage of the data set, and the data loader."
+    if status.condition is Condition.RUNNING_CALLBACK:
+        return Urgency.SOON, "Check the script's callback, unless it is meant to take this long."
+    return Urgency.NONE, f"The job is {status.condition}. Look again in a few minutes."
+
+
+def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
+    if status.condition is Condition.COMPLETED:
+        repairs = " ".join(_lost_hardware(status))
+        return Urgency.SOON if repairs else Urgency.NONE, repairs
+    if status.condition not in (Condition.SAVED, Condition.INTERRUPTED):
+        remedy = _AFTER_ENDING.get(status.condition) or _remedy(status)
+        return Urgency.NOW, f"{remedy} Then {_LAUNCH}."
+    is_overdue = status.since is not None and now - status.since > REQUEUE_SECONDS
+    restart = (
+        "The job is unfinished, and has not been started again. Unless it was stopped on purpose, "
+        f"ask {_SCHEDULER} why, and if it is not queued, {_LAUNCH}."
+    )
+    return Urgency.NOW if is_overdue else Urgency.SOON, " ".join((*_lost_hardware(status), restart))
+
+
+def _last_stop(status: JobStatus) -> Incident | None:
+    return next((it for it in reversed(status.incidents) if it.stopped_training), None)
+
+
+def _remedy(status: JobStatus) -> str:
+    """Say how to remove what keeps the job from training."""
+    last = _last_stop(status)
+    if last is None or not last.is_open:
+        if status.failed_saves:
+            return "Repair the checkpoint storage, or free space on it."
+        return "Remove the cause that the job's reason names."
+    remedy = _REMEDIES.get(last.kind)
+    if remedy is None and last.times == 1:
+        remedy = " ".join(_lost_hardware(status))
+    log = f" The rank's output is in {last.log_file}." if last.log_file else ""
+    return (remedy or "Find out why the rank fails.") + log
+
+
+def _lost_hardware(status: JobStatus) -> Iterator[str]:
+    nodes, gpus = dict[str, None](), []
+    for gpu in status.lost_gpus:
+        if gpu.kind == FaultKind.NODE_LOST:
+            nodes[on_host(gpu.device.partition("/")[0], gpu.host)] = None
+        else:
+            gpus.append(on_host(gpu.device, gpu.host))
+    if nodes:
+        yield f"Bring back or replace {', '.join(few(nodes))}."
+    if gpus:
+        yield (
+            f"Test GPU {', '.join(few(gpus))} with `everstep health check`, and reset or replace "
+            "what is faulty."
+        )
+
+
+def _suspects(status: JobStatus) -> Iterator[str]:
+    """Advise on the GPUs that still exist, but that the job distrusts."""
+    banned = (device for ban in status.bans for device in ban.devices)
+    devices = {*banned, *(gpu.device for gpu in status.quarantined)}
+    devices -= {gpu.device for gpu in status.lost_gpus}
+    nodes = sorted({device.partition("/")[0] for device in devices})
+    if names := ", ".join(few(on_host(node, status.hosts.get(node)) for node in nodes)):
+        yield f"Check the GPUs and mounts of {names}, where the job has banned GPUs."
+    if status.stragglers:
+        yield "Have the straggler inspected, because it slows all ranks."

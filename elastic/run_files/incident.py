@@ -1,0 +1,97 @@
+"""The record of one incident, and its wording in the console, status, report and alerts."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+
+from everstep.health.formatting import counted, duration, step_name, step_noun, with_period
+
+SAVE: Final = "save"
+"""The kind of an incident in which a checkpoint could not be saved."""
+NAMED_OTHERS: Final = 3
+
+
+class Incident(msgspec.Struct, kw_only=True):
+    """Something that went wrong, what the job did about it, and what that cost.
+
+    Unknown values are None or empty.
+    """
+
+    at: float
+    """The Unix time at which it was detected, or at which an injected fault fired."""
+    kind: str
+    """The `kind` of a `failure` or an `attempt_failed` event in the journal, or `save`."""
+    cause: str
+    loop: str
+    step: int | None = None
+    """The step in progress, counted from 0."""
+    device: str | None = None
+    """The GPU or node on which it began, such as node3/0 or node3."""
+    host: str | None = None
+    uuid: str | None = None
+    others: dict[str, str | None] = {}
+    """The other GPUs and nodes that failed before the job had recovered, with their hosts."""
+    log_file: str | None = None
+    log: tuple[str, ...] = ()
+    """The lines of that log that show the error."""
+    times: int = 1
+    """How often in a row it has happened."""
+    stopped_training: bool = True
+    response: str = ""
+    """What the job did, as words that follow "the job"."""
+    seconds: float | None = None
+    """The time from `at` until the ranks trained again, once they have committed a step."""
+    repeated_steps: int = 0
+    """The number of steps that ran again, including the interrupted one."""
+    failed_at: float | None = None
+    """The time of its latest `failure` event, if it has one."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the job has yet to train again."""
+        return self.stopped_training and self.seconds is None
+
+    @property
+    def where(self) -> str:
+        """The GPU or node with its host."""
+        return on_host(self.device, self.host) if self.device else ""
+
+    @property
+    def headline(self) -> str:
+        """When and where it happened, and its cause."""
+        facts = (
+            time_of_day(self.at),
+            self.host and f"host {self.host}",
+            self.uuid,
+            self.step is not None and step_name(self.step, self.loop),
+        )
+        return with_period(f"{', '.join(fact for fact in facts if fact)}: {self.cause}")
+
+    def __str__(self) -> str:
+        sentences = [self.headline]
+        if self.others:
+            named = [on_host(*other) for other in list(self.others.items())[:NAMED_OTHERS]]
+            more = len(self.others) - len(named)
+            sentences.append(f"It also hit {', '.join(named)}{f' and {more} more' * bool(more)}.")
+        if self.times > 1:
+            sentences.append(f"It happened {self.times} times in a row.")
+        if self.response:
+            sentences.append(f"The job {self.response}.")
+        if self.seconds is not None:
+            steps = counted(self.repeated_steps, step_noun(self.loop))
+            repeated = f", and repeated {steps}" if self.repeated_steps else ""
+            sentences.append(f"Training resumed after {duration(self.seconds)}{repeated}.")
+        return " ".join(sentences)
+
+
+def time_of_day(at: float) -> str:
+    """Format a Unix time in UTC, so that it reads the same on every host."""
+    return datetime.fromtimestamp(at, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def on_host(device: str, host: str | None) -> str:
+    """Name a GPU or a node with its host, if that is known."""
+    return f"{device} on host {host}" if host else device

@@ -1,0 +1,380 @@
+"""Derives a run's incidents from its journal, without I/O.
+
+One fault leaves many entries: a probe reports an XID, the rank dies, and its peers raise errors.
+Whatever stops the same plan is therefore one incident, which its most telling entry names. If the
+next plan fails in the same way, the incident continues.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Final
+
+from everstep.elastic.controller.errors import without_numbers
+from everstep.elastic.planning.protection import has_hooks
+from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointGivenUpEntry,
+    CheckpointUnreadableEntry,
+)
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    AttemptFailedEntry,
+    FailureEntry,
+    HangEntry,
+    RetryEntry,
+    StalledEntry,
+)
+from everstep.elastic.protocol.journal.job import (
+    FinishEntry,
+    RestartEntry,
+    StartEntry,
+    TookOverEntry,
+    WorkersReadyEntry,
+)
+from everstep.elastic.protocol.journal.recovery import (
+    PhaseDoneEntry,
+    PlanEntry,
+    ResumedEntry,
+    RunningEntry,
+    WaitingForDevicesEntry,
+)
+from everstep.elastic.protocol.journal.training import ScriptErrorEntry
+from everstep.elastic.protocol.plan import Action
+from everstep.elastic.run_files.incident import SAVE, Incident
+from everstep.health.events import FaultKind, Severity
+from everstep.health.formatting import gist
+
+Sign = (
+    FailureEntry
+    | HangEntry
+    | StalledEntry
+    | ScriptErrorEntry
+    | AttemptFailedEntry
+    | CheckpointUnreadableEntry
+    | CheckpointGivenUpEntry
+)
+"""The journal entries that say that something went wrong."""
+KEPT: Final = 64
+OF_PROCESSES: Final = (FaultKind.PROCESS_EXIT, FaultKind.HEARTBEAT_LOST, FaultKind.HANG)
+"""The kinds of failure that do not prove a fault of the hardware."""
+_RESPONSES: Final[dict[str, str]] = {
+    Action.CONTINUE: "restarted on the same GPUs",
+    Action.REDUCE_TP: "continued at reduced TP",
+    Action.GROW_TP: "continued on more GPUs",
+    Action.SWAP_SPARE: "moved the work to spare GPUs",
+    Action.DROP_REPLICA: "continued with fewer replicas",
+    Action.RESIZE: "continued at a new size",
+    Action.RESTORE: "went back to an earlier state",
+}
+_ENDINGS: Final = {
+    "completed": "completed",
+    "saved": "saved and exited",
+    "interrupted": "was stopped",
+}
+
+
+class _Weight(IntEnum):
+    """How much an entry says about an incident's cause. Of equal ones, the first counts."""
+
+    SYMPTOM = 0
+    EXCEPTION = 1
+    PROCESS = 2
+    FIRST_ERROR = 3
+    """The controller has compared all ranks' errors."""
+    HARDWARE = 4
+    FATAL_HARDWARE = 5
+
+
+@dataclass(slots=True)
+class _Case:
+    """An incident, with what is needed to assign further entries to it."""
+
+    incident: Incident
+    generation: int
+    """The latest plan under which it happened."""
+    weight: _Weight
+    first_sign: str
+    failure_ids: set[str] = field(default_factory=set)
+    is_of_this_start: bool = True
+
+
+@dataclass(slots=True)
+class IncidentHistory:
+    """The latest incidents of a run, or all of them with `keeps_all`."""
+
+    loop: str = "everstep"
+    sees_steps: bool = True
+    keeps_all: bool = False
+    hosts: dict[str, str] = field(default_factory=dict)
+    """The host of each node."""
+    _cases: deque[_Case] = field(default_factory=lambda: deque(maxlen=KEPT))
+    _older: list[Incident] = field(default_factory=list)
+    _uuids: dict[str, dict[str, str]] = field(default_factory=dict)
+    _generation: int = 0
+    # When the ranks of each plan began to train, until they have committed a step.
+    _began: dict[int, float] = field(default_factory=dict)
+
+    @property
+    def incidents(self) -> list[Incident]:
+        """The incidents, oldest first."""
+        return [*self._older, *(case.incident for case in self._cases)]
+
+    def add(self, entry: JournalEntry) -> list[Incident]:
+        """Add a journal entry, and return the incidents that it concludes."""
+        match entry:
+            case StartEntry() | RestartEntry():
+                self.loop, self.sees_steps = entry.loop or "everstep", has_hooks(entry)
+                for case in self._cases:
+                    case.is_of_this_start = False
+            case WorkersReadyEntry(host=str(host)):
+                self.hosts[f"node{entry.node}"] = host
+                self._uuids.setdefault(host, {}).update(entry.gpus or {})
+            case TookOverEntry() if not self._generation:
+                # A new leader's output begins in the middle of the journal.
+                self._generation = entry.generation
+            case PlanEntry():
+                self._add_plan(entry)
+            case WaitingForDevicesEntry():
+                self._respond("is waiting for GPUs")
+            case RetryEntry():
+                self._respond("keeps trying")
+            case PhaseDoneEntry(phase="resume"):
+                self._began[self._generation] = entry.done_at
+            case ResumedEntry() if self.sees_steps:
+                return self._resume(entry)
+            case RunningEntry() if not self.sees_steps:
+                return self._resume(entry)
+            case FinishEntry():
+                return self._respond(_ENDINGS.get(entry.outcome, "halted"))
+            case _ if isinstance(entry, Sign):
+                self._add_sign(entry)
+        return []
+
+    def alone(self, sign: Sign) -> Incident:
+        """Return the incident as far as this one entry tells it."""
+        found = self._read(sign)
+        if found.device:
+            found.host = found.host or self._host_of(found.device)
+            found.uuid = found.uuid or self._uuids.get(found.host or "", {}).get(found.device)
+        if not self.sees_steps:
+            found.step = None
+        return found
+
+    def _host_of(self, device: str) -> str | None:
+        return self.hosts.get(device.partition("/")[0])
+
+    def _read(self, sign: Sign) -> Incident:
+        if isinstance(sign, FailureEntry):
+            return _of_failure(sign, self.loop)
+        member = getattr(sign, "member", None)
+        device, at = _device_of(member), sign.at
+        program = "script" if self.sees_steps else "command"
+        kind: str
+        match sign:
+            case HangEntry():
+                kind, cause = ErrorKind.HANG, f"training hung: {sign.reason}"
+                device = next(iter(sign.devices), None)
+            case StalledEntry():
+                kind, cause = ErrorKind.HANG, f"training hung: {sign.reason}"
+            case ScriptErrorEntry():
+                kind = ErrorKind.EXCEPTION
+                cause = f"the {program} failed on {device}: {gist(sign.error)}"
+            case AttemptFailedEntry():
+                kind, at = sign.kind, sign.detected_at
+                verb = "hung" if kind == ErrorKind.HANG else "failed"
+                cause = f"the {program} {verb}{f' on {device}' * bool(device)}: {gist(sign.error)}"
+            case CheckpointUnreadableEntry():
+                kind = ErrorKind.STORAGE
+                cause = f"{device} could not read the checkpoint: {gist(sign.reason)}"
+            case CheckpointGivenUpEntry():
+                kind, cause = SAVE, f"the checkpoint was not saved: {gist(sign.reason)}"
+        return Incident(
+            at=at,
+            kind=kind,
+            cause=cause,
+            loop=self.loop,
+            step=getattr(sign, "step", None),
+            device=device,
+            log_file=_log_of(member),
+            stopped_training=kind != SAVE,
+        )
+
+    # What went wrong.
+
+    def _add_sign(self, sign: Sign) -> None:
+        found = self.alone(sign)
+        generation = getattr(sign, "generation", self._generation)
+        new = _Case(found, generation, _weight_of(sign), without_numbers(found.cause))
+        if isinstance(sign, FailureEntry):
+            new.failure_ids = {sign.id, *(sign.same_as or ())}
+        cases = [case for case in reversed(self._cases) if case.is_of_this_start]
+        if found.kind == SAVE and any(_has_stopped(case, generation) for case in cases):
+            return  # The failure that interrupted the save is the incident.
+        if same := [case for case in cases if _is_same(case, new)]:
+            case = same.pop()
+            for other in (*same, new):
+                _merge(case, other)
+            for other in same:
+                self._cases.remove(other)
+        elif earlier := next((case for case in cases if _repeats(case, new, sign)), None):
+            case = earlier
+            self._continue(case, new)
+        else:
+            case = new
+            if self.keeps_all and len(self._cases) == KEPT:
+                self._older.append(self._cases[0].incident)
+            self._cases.append(case)
+        if isinstance(sign, AttemptFailedEntry | HangEntry):
+            others = (device for device in sign.devices if device != case.incident.device)
+            case.incident.others |= {device: self._host_of(device) for device in others}
+
+    def _continue(self, case: _Case, new: _Case) -> None:
+        """Count another occurrence of an incident, which makes it the newest."""
+        incident = case.incident
+        incident.times += 1
+        incident.seconds, incident.response = None, new.incident.response
+        incident.failed_at = new.incident.failed_at or incident.failed_at
+        case.generation, case.failure_ids = new.generation, new.failure_ids
+        self._cases.remove(case)
+        self._cases.append(case)
+
+    # What the job did about it.
+
+    def _awaiting_response(self) -> list[Incident]:
+        cases = (case for case in self._cases if case.is_of_this_start)
+        return [case.incident for case in cases if _has_stopped(case, self._generation)]
+
+    def _respond(self, response: str) -> list[Incident]:
+        for incident in (incidents := self._awaiting_response()):
+            incident.response = response
+        return incidents
+
+    def _add_plan(self, plan: PlanEntry) -> None:
+        if plan.saves_first:
+            # The job only saves and ends, and its end is the response.
+            for case in self._cases:
+                if _has_stopped(case, self._generation):
+                    case.generation = plan.generation
+        else:
+            for incident in self._respond(_RESPONSES.get(plan.action, "halted")):
+                if self.sees_steps:
+                    incident.repeated_steps += _repeated_steps(incident, plan)
+        self._generation = plan.generation
+
+    def _resume(self, entry: ResumedEntry | RunningEntry) -> list[Incident]:
+        began = self._began.pop(entry.generation, entry.at)
+        earlier = (case.incident for case in self._cases if case.generation < entry.generation)
+        concluded = [incident for incident in earlier if incident.is_open]
+        for incident in concluded:
+            incident.seconds = round(max(0.0, began - incident.at), 4)
+        return concluded
+
+
+def _of_failure(failure: FailureEntry, loop: str) -> Incident:
+    stops = failure.placed and failure.member is not None and failure.generation > 0
+    verb = "failed" if failure.member else "has a problem"
+    is_node_lost = failure.kind == FaultKind.NODE_LOST
+    subject = f"{failure.device or 'the program'} {verb}"
+    return Incident(
+        at=failure.fault_at or failure.detected_at,
+        kind=failure.kind,
+        cause=f"{subject}: {'the whole node is gone, as ' * is_node_lost}{gist(failure.evidence)}",
+        loop=loop,
+        step=max(failure.at_step, failure.worker_step or 0) if failure.generation else None,
+        device=failure.device or _device_of(failure.member),
+        host=failure.host or None,
+        uuid=failure.gpu or None,
+        log_file=None if is_node_lost else _log_of(failure.member),
+        log=tuple(failure.log or ()),
+        stopped_training=stops,
+        response="" if stops else "was not interrupted",
+        failed_at=failure.at,
+    )
+
+
+def _device_of(member: str | None) -> str | None:
+    return member.partition("#")[0] if member else None
+
+
+def _log_of(member: str | None) -> str | None:
+    return f"logs/{member.replace('/', '-').replace('#', '.')}.log" if member else None
+
+
+def _weight_of(sign: Sign) -> _Weight:
+    match sign:
+        case FailureEntry() if sign.kind not in OF_PROCESSES:
+            return _Weight.FATAL_HARDWARE if sign.severity == Severity.FATAL else _Weight.HARDWARE
+        case AttemptFailedEntry(kind=ErrorKind.CRASH | ErrorKind.HANG) | StalledEntry():
+            return _Weight.SYMPTOM
+        case AttemptFailedEntry() | CheckpointUnreadableEntry() | HangEntry(cause="kernel"):
+            return _Weight.FIRST_ERROR
+        case ScriptErrorEntry():
+            return _Weight.EXCEPTION
+    return _Weight.PROCESS
+
+
+def _has_stopped(case: _Case, generation: int) -> bool:
+    return case.incident.stopped_training and case.generation == generation
+
+
+def _is_same(case: _Case, new: _Case) -> bool:
+    """Return whether a new entry is about the same occurrence as `case`."""
+    if case.failure_ids & new.failure_ids:
+        return True
+    old, found = case.incident, new.incident
+    if found.stopped_training and _has_stopped(case, new.generation):
+        return True
+    # A lost node has an entry for each of its workers, including the idle ones.
+    is_of_node = found.kind == old.kind == FaultKind.NODE_LOST and found.device == old.device
+    return is_of_node and case.generation == new.generation
+
+
+def _repeats(case: _Case, new: _Case, sign: Sign) -> bool:
+    """Return whether a new entry shows that the problem of `case` persists."""
+    old, found = case.incident, new.incident
+    if isinstance(sign, CheckpointGivenUpEntry):
+        return old.kind == SAVE and sign.failures > 1
+    is_alike = new.first_sign in (case.first_sign, without_numbers(old.cause))
+    is_in_same_place = found.device == old.device or not isinstance(sign, FailureEntry)
+    is_stuck = found.step == old.step if found.step is not None else old.is_open
+    both_stop = old.stopped_training and found.stopped_training
+    return both_stop and is_alike and is_in_same_place and is_stuck
+
+
+def _merge(case: _Case, new: _Case) -> None:
+    """Add what another entry says about the same occurrence."""
+    old, found = case.incident, new.incident
+    case.failure_ids |= new.failure_ids
+    old.failed_at = found.failed_at or old.failed_at
+    if found.stopped_training and not old.stopped_training:
+        old.stopped_training, old.response, case.generation = True, "", new.generation
+        old.at, old.step = found.at, found.step
+    places = {it.device: it.host for it in (old, found) if it.device} | old.others | found.others
+    is_elsewhere = found.device not in (None, old.device)
+    if new.weight > case.weight:
+        case.weight, old.kind = new.weight, found.kind
+        # The controller's verdict only classifies an error that is already described.
+        if is_elsewhere or new.weight is not _Weight.FIRST_ERROR:
+            old.cause = found.cause
+        if is_elsewhere:
+            old.device, old.host, old.uuid = found.device, found.host, found.uuid
+            old.log_file, old.log = found.log_file, found.log
+    if not is_elsewhere:
+        old.log_file, old.log = old.log_file or found.log_file, old.log or found.log
+    if old.step is None:
+        old.step = found.step
+    if old.times == 1 and found.stopped_training:
+        old.at = min(old.at, found.at)
+    old.others = {device: host for device, host in places.items() if device != old.device}
+
+
+def _repeated_steps(incident: Incident, plan: PlanEntry) -> int:
+    """Count the steps from the plan's first one to the one that was interrupted."""
+    known = plan.lost_steps + plan.redone
+    if incident.loop != "megatron" or incident.step is None or not plan.redone:
+        return known
+    # The plan does not count the steps that were trained, but not yet committed.
+    return max(known, incident.step + 1 - plan.resume_step)

@@ -1,0 +1,367 @@
+"""The log lines that tell a job's journal, in Megatron's iterations if it runs Megatron's loop."""
+
+from __future__ import annotations
+
+from msgspec.structs import asdict
+
+from everstep.elastic.checkpoint.manifest import Tier
+from everstep.elastic.planning.protection import Obstacles
+from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
+from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.protocol.bans import Source
+from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointAlarmEntry,
+    CheckpointLocationFailsEntry,
+    CheckpointRefusedEntry,
+    CheckpointUnreadableEntry,
+    NoSnapshotsEntry,
+    SnapshotDamagedEntry,
+    SnapshotIntervalEntry,
+    SnapshotNotWrittenEntry,
+    SnapshotRequestedEntry,
+    SnapshotWrittenEntry,
+)
+from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import (
+    AttemptFailedEntry,
+    BansEntry,
+    ConnectionLostEntry,
+    FaultHealedEntry,
+    FaultNotInjectedEntry,
+    FaultRefusedEntry,
+    ForkServerLostEntry,
+    ForkServerReadyEntry,
+    PodTroubleEntry,
+    QuarantinedEntry,
+    QuarantineOverEntry,
+    RetryEntry,
+    StragglerEntry,
+)
+from everstep.elastic.protocol.journal.job import (
+    AgentsSilentEntry,
+    CommandSilentEntry,
+    ControllerErrorEntry,
+    DamagedFileEntry,
+    FilesWrittenLateEntry,
+    LastCheckpointAwaitedEntry,
+    LateStartEntry,
+    RestartEntry,
+    ResumeArgumentsEntry,
+    ResumeInDoubtEntry,
+    SnapshotAwaitedEntry,
+    StartEntry,
+    WallClockSetEntry,
+    WorkersReadyEntry,
+)
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
+from everstep.elastic.protocol.journal.recovery import (
+    DisksAwaitedEntry,
+    GrowthPostponedEntry,
+    GuestsRefusedEntry,
+    InPlaceFailedEntry,
+    PlanEntry,
+    RanksKeptEntry,
+    RecoveryCheckedEntry,
+    ReplacementAwaitedEntry,
+    RestoredEntry,
+    RunningEntry,
+    SpareWarmedEntry,
+    TakenBackEntry,
+    WaitingForDevicesEntry,
+)
+from everstep.elastic.protocol.journal.requests import (
+    DrainedEntry,
+    DrainRequestedEntry,
+    DrainWaitsEntry,
+    ScaledEntry,
+    ScaleRefusedEntry,
+    ScaleRequestedEntry,
+    ScaleRevertedEntry,
+)
+from everstep.elastic.protocol.journal.training import (
+    AnomalyEntry,
+    CallbackOutputEntry,
+    NonFiniteEntry,
+    ReplicasDifferEntry,
+    ScriptErrorEntry,
+    UserCodeSlowEntry,
+)
+from everstep.elastic.protocol.recovery_checks import Outcome
+from everstep.elastic.run_files.incident_history import IncidentHistory, Sign
+from everstep.elastic.run_files.spike_history import SPIKES
+from everstep.health.formatting import counted, gist, step_name, step_noun, with_period
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
+from everstep.trainer.views.progress_text import (
+    no_guests,
+    no_snapshots,
+    size_asked,
+    size_reached,
+    why_snapshots_are_rare,
+)
+from everstep.trainer.views.recoveries_text import what_was_kept
+from everstep.trainer.views.spikes_text import spike_of
+from everstep.trainer.views.update_text import sentence_of
+
+RESTARTS = "restarts"
+"""The `loop` of a job whose command is only restarted, and which has no steps to show."""
+AVERAGED_LOSS = (
+    "As after any restart, Megatron averages its next logged losses from iteration {first} on, so "
+    "they may differ from earlier lines for the same iterations. steps.jsonl has each iteration's "
+    "own loss."
+)
+SENTENCES: dict[type[JournalEntry], str] = {
+    ControllerErrorEntry: (
+        "The controller ({controller}) failed and starts again, while healthy ranks train on: "
+        "{error}"
+    ),
+    ForkServerLostEntry: (
+        "The fork server of node{node} exited ({reason}). Running workers continue, but the node "
+        "cannot start workers until a new fork server is ready"
+    ),
+    ForkServerReadyEntry: "node{node} can start workers again",
+    ScaleRefusedEntry: "A request to scale the job was refused: {reason}",
+    ScaleRevertedEntry: "The job returns to its previous size of {wanted}: {reason}",
+    ResumeArgumentsEntry: "The command gets `{arguments}` in order to resume",
+    ResumeInDoubtEntry: "WARNING: {reason}",
+    CommandSilentEntry: (
+        "WARNING: No rank has printed anything for {seconds:g} s, so the command may hang. Set "
+        "health.silence_timeout_seconds to have such a command restarted"
+    ),
+    LateStartEntry: "The job starts late: {reason}",
+    DrainedEntry: "node{node} is drained and can be removed",
+    PodTroubleEntry: "node{node} has no agent. The status of its pod is: {reason}",
+    QuarantinedEntry: "Quarantine: {reason}",
+    QuarantineOverEntry: "{device} is released from quarantine",
+    StragglerEntry: "{reason}",
+    UserCodeSlowEntry: "WARNING: {reason}",
+    ReplicasDifferEntry: "REPLICAS DIFFER after {step}: {digests}",
+    NonFiniteEntry: (
+        "The loss or the gradients of {step} are not finite, so the update was skipped"
+    ),
+    FilesWaitNotice: (
+        "The run's files cannot be written. Training continues, and {lines} lines are buffered "
+        "in memory. The error is: {problem}"
+    ),
+    DamagedFileEntry: "Damaged content in the run's files is ignored: {problem}",
+    DisksAwaitedEntry: (
+        "The node-local checkpoint of {step} needs nodes that are missing. Unless they "
+        "return within {seconds:.0f} s, the job resumes at step {resume_step}"
+    ),
+    LastCheckpointAwaitedEntry: "The job ends once its last checkpoint is written: {reason}",
+    SnapshotDamagedEntry: (
+        "node{node} has a damaged copy of rank {rank}'s snapshot of {step}. The copy is not used"
+    ),
+    SnapshotRequestedEntry: "A snapshot is taken after this iteration, because {reason}",
+    SnapshotWrittenEntry: "The snapshot of {step} is saved in {folder}",
+    SnapshotNotWrittenEntry: "The snapshot of {step} cannot be saved in {folder}: {reason}",
+    AgentsSilentEntry: (
+        "{silent} of {asked} agents are alive but do not answer. The job waits up to "
+        "{seconds:.0f} s for them. Check etcd, the leading controller and the file system."
+    ),
+    SnapshotAwaitedEntry: (
+        "The job is waiting up to {seconds:.0f} s for nodes that hold the snapshot of {step}."
+    ),
+    WaitingForDevicesEntry: "The job is waiting up to {seconds:.0f} s for GPUs: {reason}",
+    FaultHealedEntry: "Injected fault {fault} is healed",
+    FaultNotInjectedEntry: "Fault {fault} never fired, because no worker was at its target in time",
+    FaultRefusedEntry: (
+        "Fault {fault} ({component}) was injected through the store. It is refused, because the "
+        "job was not started with this fault"
+    ),
+}
+"""The templates of log lines that need only a journal entry's fields. `describe` adds the period.
+"""
+
+
+class Narrator:
+    """Turns a job's journal entries, given in order, into log lines.
+
+    An incident gets a line when it happens, and its whole record once its cost is known.
+    """
+
+    def __init__(self, loop: str) -> None:
+        self._loop = loop
+        self.history = IncidentHistory(loop, sees_steps=loop != RESTARTS)
+        self._headline = ""
+        self._repeats_from: int | None = None
+
+    def tell(self, entry: JournalEntry) -> str | None:
+        """Return the lines for the next entry, or None if it has none."""
+        lines = [f"Incident: {incident}" for incident in self.history.add(entry)]
+        own = self._of_sign(entry) if isinstance(entry, Sign) else describe(entry, self._loop)
+        if isinstance(entry, PlanEntry) and self._loop == "megatron":
+            self._repeats_from = entry.resume_step if entry.redone or entry.lost_steps else None
+        elif isinstance(entry, RunningEntry) and self._repeats_from is not None:
+            own = f"{own} {AVERAGED_LOSS.format(first=self._repeats_from + 1)}"
+        return "\n".join(filter(None, (own, *lines))) or None
+
+    def _of_sign(self, sign: Sign) -> str | None:
+        headline = self.history.alone(sign).headline
+        match sign:
+            case ScriptErrorEntry() if self._loop != RESTARTS:
+                return f"{headline}\n{sign.traceback}"
+            case CheckpointUnreadableEntry():
+                return f"{headline} The job keeps trying for {sign.seconds:.0f} s."
+            case AttemptFailedEntry() if self._loop != RESTARTS or sign.kind != ErrorKind.HANG:
+                return None  # Another entry has told of its error.
+        # A lost node has an entry for each of its GPUs.
+        is_new, self._headline = headline != self._headline, headline
+        return headline if is_new else None
+
+
+def describe(entry: JournalEntry, loop: str = "everstep") -> str | None:
+    """Return the log line for a journal entry, or None if it has none or is about an incident.
+
+    The end of the job has no line here, because the command prints it after the view has closed.
+    """
+    match entry:
+        case LauncherNotice():
+            return entry.says
+        case CallbackOutputEntry():
+            return entry.text
+    text = (
+        _of_plans(entry, loop)
+        or _of_recoveries(entry)
+        or _of_saved_state(entry, loop)
+        or _of_anomalies(entry, loop)
+        or _of_requests(entry)
+        or _of_processes(entry)
+        or _from_template(entry, loop)
+    )
+    return with_period(text) if text else sentence_of(entry)
+
+
+def _from_template(entry: JournalEntry, loop: str) -> str:
+    fields = asdict(entry)
+    if isinstance(step := fields.get("step"), int):
+        fields["step"] = step_name(step, loop)
+    return SENTENCES.get(type(entry), "").format(**fields)
+
+
+def _of_plans(entry: JournalEntry, loop: str) -> str | None:
+    match entry:
+        case PlanEntry() if loop == "everstep":
+            return f"Generation {entry.generation}: {entry.action}, {entry.reason}"
+        case PlanEntry():
+            return f"Plan: {entry.reason}"
+        case RunningEntry() if loop == "everstep":
+            return f"Generation {entry.generation} is running"
+        case RunningEntry():
+            return "All ranks are running"
+        case TakenBackEntry() if entry.steps:
+            steps = counted(entry.steps, f"committed {step_noun(loop)}")
+            return f"The job rolls back to {step_name(entry.step, loop)} and repeats {steps}"
+    return None
+
+
+def _of_recoveries(entry: JournalEntry) -> str | None:
+    match entry:
+        case RecoveryCheckedEntry():
+            is_bad = entry.outcome in (
+                Outcome.MISMATCH,
+                Outcome.RETRIED,
+                Outcome.OLD_RESULT_SUSPECT,
+            )
+            return f"{'WARNING: ' * is_bad}The{str(entry).removeprefix('the')}"
+        case GuestsRefusedEntry():
+            return f"From now on, {no_guests(entry.reason)}"
+        case ReplacementAwaitedEntry():
+            devices = ", ".join(entry.devices)
+            return f"The job is waiting up to {entry.seconds:.0f} s for new workers on {devices}"
+        case RanksKeptEntry() if entry.kept_ranks:
+            return f"The recovery kept {what_was_kept(entry)}"
+        case RetryEntry():
+            return f"WARNING: {entry}"
+        case BansEntry():
+            used = (
+                ban for ban in entry.bans if ban.is_in_use and ban.source is Source.WRONG_RESULTS
+            )
+            return ". ".join(f"WARNING: The job needs {it.what} despite {it.reason}" for it in used)
+        case InPlaceFailedEntry():
+            return f"WARNING: The{str(entry).removeprefix('the')}"
+        case SpareWarmedEntry() if entry.why_not:
+            return str(entry)
+        case GrowthPostponedEntry():
+            return str(entry)
+    return None
+
+
+def _of_saved_state(entry: JournalEntry, loop: str) -> str | None:
+    where = " on the nodes' disks" if getattr(entry, "tier", None) == Tier.LOCAL else ""
+    match entry:
+        case CheckpointRefusedEntry() if loop == "megatron":
+            what = "The snapshot on disk" if where else "The checkpoint"
+            return f"{what} of iteration {entry.step + 1} cannot be loaded: {entry.reason}"
+        case CheckpointRefusedEntry():
+            return f"The checkpoint of step {entry.step}{where} cannot be loaded: {entry.reason}"
+        case RestoredEntry() if loop == "megatron":
+            source = f"from {entry.checkpoint}" if entry.checkpoint else "as the script's flags say"
+            return f"Training resumes after iteration {entry.step}, {source}"
+        case RestoredEntry():
+            source = entry.checkpoint or "the initial state, because there is no checkpoint"
+            return f"Training resumes at step {entry.step}, from {source}{where}"
+        case SnapshotIntervalEntry() if entry.steps > 1:
+            why = why_snapshots_are_rare(entry.cause)
+            return f"A snapshot is taken every {entry.steps:g} iterations, {why}"
+        case SnapshotIntervalEntry():
+            return "A snapshot is taken after every iteration again"
+        case NoSnapshotsEntry() if entry.reason != TRAINS_NOTHING:
+            return f"WARNING: {no_snapshots(entry.reason, entry.saves)}"
+        case CheckpointAlarmEntry():
+            return (
+                f"NO CHECKPOINT{where.upper()}: {entry.failures} saves in a row failed. "
+                f"Training continues. The error is: {gist(entry.reason)}"
+            )
+        case CheckpointLocationFailsEntry():
+            return f"The checkpoint storage has a problem: {gist(entry.problem)}"
+    return None
+
+
+def _of_anomalies(entry: JournalEntry, loop: str) -> str | None:
+    match entry:
+        case AnomalyEntry(action=Remedy.CONTINUE) if entry.kind in SPIKES and loop == "megatron":
+            return f"WARNING: Spike: {spike_of(entry, loop)}"
+        case AnomalyEntry() if entry.kind == AnomalyKind.USER_CODE:
+            # Other anomalies are shown as the reason for a failure or for the job's end.
+            is_warning = entry.action in (Remedy.REDO, Remedy.CONTINUE)
+            return f"WARNING: {entry.reason}" if is_warning else None
+    return None
+
+
+def _of_requests(entry: JournalEntry) -> str | None:
+    match entry:
+        case ScaleRequestedEntry():
+            return size_asked(entry.wanted, entry.reason)
+        case ScaledEntry():
+            return size_reached(entry)
+        case DrainRequestedEntry():
+            if not entry.reason:
+                return f"The drain of node{entry.node} is canceled"
+            return f"Draining node{entry.node}: {entry.reason}"
+        case DrainWaitsEntry():
+            nodes = ", ".join(f"node{node}" for node in entry.nodes)
+            return (
+                f"The drain waits, because the job cannot continue without {nodes}: {entry.reason}"
+            )
+    return None
+
+
+def _of_processes(entry: JournalEntry) -> str | None:
+    match entry:
+        case StartEntry() | RestartEntry():
+            workers = counted(entry.workers, "worker")
+            level = f".\n{found.protection}" if (found := Obstacles.at(entry)) else ""
+            return f"Starting {workers}. Importing torch takes a few seconds{level}"
+        case WorkersReadyEntry() if entry.absent and not entry.ready:
+            return f"WARNING: node{entry.node} has no GPU for {', '.join(entry.absent)}"
+        case ConnectionLostEntry():
+            return f"{entry.member} lost a connection: {gist(entry.detail)}"
+        case WallClockSetEntry():
+            ahead = entry.ahead_seconds
+            side = "ahead of" if ahead > 0 else "behind"
+            return f"The system clock was changed, and is {abs(ahead):.0f} s {side} the job's clock"
+        case FilesWrittenLateEntry():
+            dropped = entry.dropped_steps + entry.dropped_entries
+            lost = f". The buffer was full, so {dropped} lines were lost" if dropped else ""
+            return f"The run's files can be written again after {entry.seconds:.0f} s{lost}"
+    return None

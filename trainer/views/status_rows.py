@@ -1,0 +1,251 @@
+"""The rows of `everstep status`, from what somebody on call needs first to the details."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.protection import Level
+from everstep.elastic.protocol.bans import Source
+from everstep.elastic.protocol.recovery_checks import RecoveryKind
+from everstep.elastic.run_files.attention import attention_for
+from everstep.elastic.run_files.incident import on_host, time_of_day
+from everstep.elastic.run_files.job_stats import ENDED, Condition
+from everstep.elastic.run_files.progress import Progress
+from everstep.elastic.run_files.status import JobStatus
+from everstep.health.formatting import (
+    counted,
+    duration,
+    gist,
+    step_name,
+    step_noun,
+    step_number,
+)
+from everstep.trainer.views.progress_text import (
+    delays_of,
+    guest_of,
+    no_guests,
+    progress_rows,
+    replicas_of,
+    size_of,
+    snapshots_of,
+)
+from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
+from everstep.trainer.views.spikes_text import spike_rows
+
+Rows = Iterator[tuple[str, str]]
+SHOWN_GPUS = 32
+
+
+def status_rows(status: JobStatus, now: float) -> Rows:
+    """Yield the label and the text of each row, at the time `now`."""
+    yield from verdict_rows(status, now)
+    yield from _incident_rows(status)
+    yield from _trouble_rows(status, now)
+    yield from _policy_rows(status, now)
+    yield from spike_rows(status)
+    yield "", ""
+    yield from _progress_rows(status, now)
+    yield from _checkpoint_rows(status)
+    yield from _layout_rows(status)
+    yield from _snapshot_rows(status)
+    yield from _protection_rows(status)
+
+
+def verdict_rows(status: JobStatus, now: float) -> Rows:
+    """Say whether the job trains, and whether anyone must act."""
+    attention = attention_for(status, now)
+    state = status.condition.replace("_", " ")
+    if attention.is_training:
+        state = "with GPUs missing" if status.condition is Condition.DEGRADED else "with all GPUs"
+    elif status.condition in (Condition.STEPPING, Condition.DEGRADED):
+        state = "trying again"
+    if status.since is not None:
+        ago = duration(max(0.0, now - status.since))
+        state += f" since {time_of_day(status.since)} ({ago} ago)"
+    yield "training", f"{'Yes' if attention.is_training else 'No'}, {state}."
+    yield "action", str(attention)
+    yield "reason", status.reason
+
+
+def _incident_rows(status: JobStatus) -> Rows:
+    for age, incident in enumerate(reversed(status.incidents)):
+        yield "earlier" if age else "incident", str(incident)
+        if not age:
+            yield from (("", f"> {line}") for line in incident.log)
+
+
+def _trouble_rows(status: JobStatus, now: float) -> Rows:
+    if status.missing_workers and status.condition not in ENDED:
+        nodes = ", ".join(few(on_host(*node) for node in status.hosts.items())) or "none"
+        yield (
+            "not ready",
+            f"{counted(status.missing_workers, 'worker')}. Nodes that joined: {nodes}",
+        )
+    yield from (("lost GPU", text) for text in _lost_gpus(status, now))
+    for trouble in status.pods:
+        yield "pod", trouble
+    for gpu in status.quarantined:
+        left = duration(max(0.0, gpu.release_at - now))
+        yield "quarantined", f"{gpu.device} for another {left}: {gpu.reason}"
+    if status.failed_saves:
+        yield "failed saves", f"{status.failed_saves} in a row: {status.save_error}"
+    if ranked := [each for each in status.slowest_devices.items() if each[1] > 1.0][:3]:
+        ratios = ", ".join(f"{device} {ratio:.2f} x" for device, ratio in ranked)
+        yield "slowest GPUs", f"{ratios} (compute time relative to peers)"
+    for straggler in few(status.stragglers):
+        yield "straggler", straggler
+    if status.update_problem:
+        yield "last update", status.update_problem
+
+
+def newest_step(status: JobStatus) -> tuple[int, Progress | None]:
+    """Return the newest step, committed or not, and the progress up to it."""
+    trained, progress = status.trained, status.progress
+    return trained.step if trained else status.step, progress.up_to(trained) if progress else None
+
+
+def _progress_rows(status: JobStatus, now: float) -> Rows:
+    if status.last_commit_at is not None:
+        loop, noun = status.loop, step_noun(status.loop)
+        ago = duration(max(0.0, now - status.last_commit_at))
+        step, progress = newest_step(status)
+        stats = {noun: str(step_number(step, loop))} | progress_rows(progress, loop)
+        when = f"committed {ago} ago"
+        if status.trained is not None:
+            when = f"trained {duration(max(0.0, now - status.trained.at))} ago"
+            stats["committed"] = f"{step_name(status.step, loop)}, which ended {ago} ago"
+        if loop == "megatron":
+            stats[noun] += f", {when}"
+        else:
+            stats[noun] += f" (from 0), {when}, generation {status.generation}"
+        if status.condition not in (Condition.STEPPING, Condition.DEGRADED):
+            stats.pop("time left", None)
+        yield from (stats | delays_of(status.progress, status.slowest_nodes)).items()
+    if status.goodput is not None:
+        hour = status.goodput_last_hour
+        last = f", {hour:.1%} in the last hour" if hour is not None else ""
+        yield "goodput", f"{status.goodput:.1%}{last}"
+
+
+def _checkpoint_rows(status: JobStatus) -> Rows:
+    # A status from the store has no `since`, and knows nothing of checkpoints.
+    knows_saves = status.sees_steps and status.since is not None
+    if status.checkpoint is not None and status.checkpoint_age_seconds is not None:
+        ago = duration(status.checkpoint_age_seconds)
+        name = f" (iter_{status.checkpoint + 1:07})" if status.loop == "megatron" else ""
+        yield "checkpoint", f"{step_name(status.checkpoint, status.loop)}{name}, saved {ago} ago"
+    elif knows_saves:
+        yield "checkpoint", "none saved by this run"
+    if status.snapshot_on_disk is not None:
+        yield "snapshot on disk", step_name(status.snapshot_on_disk, status.loop)
+
+
+def _layout_rows(status: JobStatus) -> Rows:
+    if status.replicas or status.wanted_replicas:
+        size = status.replicas or len(status.degrees)
+        yield "size", size_of(size, status.wanted_replicas, status.wanted_reason)
+    yield from _replica_rows(status) if status.loop == "megatron" else _slot_rows(status)
+    if status.spares and status.degrees and status.condition not in ENDED:
+        warm = f" ({len(status.warm_spares)} warm)" if status.warm_spares else ""
+        yield "spare", ", ".join(few(status.spares)) + warm
+    if sizes := Counter(status.nvlink_domains.values()):
+        alike = Counter(sizes.values()).most_common()
+        yield "NVLink domains", ", ".join(f"{n} of {counted(size, 'node')}" for size, n in alike)
+    if status.leader is not None or status.standbys:
+        others = f" (standby: {', '.join(status.standbys)})" if status.standbys else ""
+        yield "leader", f"{status.leader or 'none'}{others}"
+
+
+def _replica_rows(status: JobStatus) -> Rows:
+    if not status.sees_steps:
+        yield "layout", counted(len(status.degrees), "rank")
+    elif status.degrees:
+        yield "layout", replicas_of(status.degrees, status.guests)
+        for guest in few(map(guest_of, status.guests)):
+            yield "guest", guest
+        if status.why_no_guests:
+            yield "no guests", no_guests(status.why_no_guests)
+    guests = {f"replica {replica}" for guest in status.guests for replica in guest.replicas}
+    damaged = dict.fromkeys(" ".join(place.split()[:2]) for place in status.vacant)
+    if dropped := [replica for replica in damaged if replica not in guests]:
+        yield "dropped", ", ".join(few(dropped))
+
+
+def _slot_rows(status: JobStatus) -> Rows:
+    if status.degrees:
+        shown = "+".join("/".join(map(str, stages)) for stages in status.degrees)
+        yield "TP by replica", shown
+        if status.ep_groups:
+            yield "slots by EP group", "+".join(map(str, status.ep_groups))
+    if status.vacant:
+        yield "vacant", ", ".join(few(status.vacant))
+
+
+def _snapshot_rows(status: JobStatus) -> Rows:
+    if status.loop != "megatron" or not (status.sees_steps and status.degrees):
+        return
+    copies, interval = status.snapshot_copies, status.snapshot_interval
+    cause = status.snapshot_interval_cause
+    yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots, cause)
+    if copies and status.snapshot_buffers:
+        cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
+        if status.snapshot_overhead is not None:
+            cost += f", and {status.snapshot_overhead:.2%} more time per iteration"
+        yield "snapshot cost", cost
+
+
+def _protection_rows(status: JobStatus) -> Rows:
+    if protection := protection_of(status):
+        yield "protection", protection
+    for kind, outcome in status.recovery_checks.items():
+        yield "recovery check", f"{RecoveryKind(kind).phrase}: {outcome.replace('_', ' ')}"
+    if (recovery := status.last_recovery) is not None:
+        yield "last recovery", f"kept {what_was_kept(recovery)} ({stage_times(recovery)})"
+        if recovery.reasons:
+            yield "why not more", "; ".join(recovery.reasons)
+
+
+def protection_of(status: JobStatus) -> str:
+    """Describe the level of protection, without promising a replica that is not there to drop."""
+    if (protection := status.protection) is None:
+        return ""
+    can_shrink = protection.level in (Level.FEWER_REPLICAS, Level.REDUCED_TP)
+    is_smallest = 0 < len(status.degrees) <= status.fewest_replicas
+    if can_shrink and is_smallest and not status.spares:
+        level = "reduced TP" if protection.level is Level.REDUCED_TP else "fewer replicas"
+        return (
+            f"{level}, but no spare and no replica to drop are left. Another lost GPU would stop "
+            "training until it is replaced."
+        )
+    return protection.description
+
+
+def _policy_rows(status: JobStatus, now: float) -> Rows:
+    if status.condition in ENDED:
+        return
+    if status.repeated_failure and status.repeated_failure not in status.reason:
+        yield "keeps failing", status.repeated_failure
+    for ban in status.bans:
+        if ban.source is Source.QUARANTINE and status.quarantined:
+            continue
+        how_long = ""
+        if ban.until is not None:
+            how_long = f" for another {duration(max(0.0, ban.until - now))}"
+        elif ban.recoveries == 1:
+            how_long = " for one more recovery"
+        elif ban.recoveries:
+            how_long = f" for {ban.recoveries} more recoveries"
+        if ban.is_in_use:
+            how_long += ", but in use because the job has no others"
+        yield "banned", f"{ban.what}{how_long}: {ban.explanation}"
+
+
+def _lost_gpus(status: JobStatus, now: float) -> Iterator[str]:
+    for gpu in status.lost_gpus[:SHOWN_GPUS]:
+        where = (f" on {gpu.host}" if gpu.host else "") + (f" ({gpu.uuid})" if gpu.uuid else "")
+        when = f", {duration(max(0.0, now - gpu.since))} ago" if gpu.since else ""
+        yield f"{gpu.device}{where}{when}: {gist(gpu.reason)}"
+    if more := status.lost_gpus[SHOWN_GPUS:]:
+        yield f"and {len(more)} more, which --json lists"
