@@ -160,7 +160,7 @@ class Job(ABC):
         """The latest generation that rolled back. Steps of earlier generations do not count."""
         self.failures = Failures()
         self.stalls = Stalls()
-        self.slow_user_code = SlowUserCode(limits)
+        self.slow_user_code = SlowUserCode(limits, "megatron" if shape.megatron else "everstep")
         self.anomalies = Anomalies(inputs.reruns)
 
     def _track_saves(self, saves: Saves, inputs: JobInputs, now: float) -> None:

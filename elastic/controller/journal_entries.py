@@ -360,5 +360,5 @@ def unreadable_entry(refused: CheckpointRefused, seconds: float) -> JournalEntry
 def describe_refusal(refused: CheckpointRefused) -> str:
     """Return why the workers must stop after one of them could not load a checkpoint."""
     if refused.is_damaged:
-        return f"the checkpoint of step {refused.checkpoint.step} cannot be loaded"
+        return "the checkpoint is damaged, and cannot be loaded"
     return "the checkpoint could not be read"

@@ -19,7 +19,7 @@ from everstep.health.policy import user_code_deadline
 class SlowUserCode:
     """The job's current wait for user code, if any."""
 
-    def __init__(self, limits: HealthConfig) -> None:
+    def __init__(self, limits: HealthConfig, loop: str) -> None:
         self._limits, self._loop = limits, loop
         self._newest: UserCodeSlow | None = None
         self._journaled: set[tuple[Activity, int]] = set()

@@ -28,6 +28,7 @@ from everstep.elastic.protocol.keys import (
     token_key,
 )
 from everstep.elastic.protocol.messages import DrainRequested, DrainSource, Stop, StopRequested
+from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.store.port import (
     AlreadyExists,
     Change,
@@ -45,9 +46,6 @@ PROGRESS_SECONDS = 5.0
 """The interval between messages that tell a waiting user which processes remain."""
 LATE_SECONDS = 5.0
 """The time by which a store may be late in expiring a lease."""
-ASKED = "everstep stop was called"
-"""The `reason` that marks a `StopRequested` message as coming from `everstep stop`. All versions
-write this value."""
 
 Notify = Callable[[str], None]
 """A function that shows the user a progress message."""

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
-from everstep.elastic.metrics.series import PREFIX, gauges
-from everstep.elastic.run_files.attention import attention_for
+from everstep.elastic.metrics.series import PREFIX, gauge, gauges
+from everstep.elastic.run_files.attention import attention_for, was_stopped_by_user
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.status import job_status
@@ -36,7 +36,10 @@ def incident_families(stats: JobStats, now: float) -> Iterator[Metric]:
     text = "Unix time of each of the job's last eight failures, which the label describes."
     yield gauges("recent_failure_timestamp_seconds", text, "line", dict(failures[-NAMED:]))
 
-    attention = attention_for(job_status(stats, max(now, stats.last_at)), now)
+    status = job_status(stats, max(now, stats.last_at))
+    text = "Whether `everstep stop` or Ctrl-C has ended the job (1) or not (0)."
+    yield gauge("stopped_by_user", text, was_stopped_by_user(status))
+    attention = attention_for(status, now)
     text = (
         "Always 1. The labels say whether somebody must act (none, soon or now), and what "
         "`everstep status` advises."

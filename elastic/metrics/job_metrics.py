@@ -364,12 +364,12 @@ class JobMetrics:
         spikes, line = self._stats.spikes, self._stats.line
         text = "Number of steps in which a spike of the loss or the gradient norm was reported."
         yield counter("loss_spikes", text, spikes.count)
-        text = "Steps for which the present spike has lasted on Megatron's loop, or 0 without one."
+        text = "Steps for which the present spike has lasted, or 0 without one."
         steps = 0 if line is None or spikes.since is None else line["step"] + 1 - spikes.since
         yield gauge("loss_spike_steps", text, steps)
         text = "Number of rollbacks after a spike or a NaN, or by `everstep rollback`."
         yield counter("rollbacks", text, spikes.rollbacks)
-        text = "Number of global batches skipped by rollbacks, or by skip_batch on Megatron's loop."
+        text = "Number of global batches skipped by rollbacks, or by skip_batch."
         yield counter("batches_skipped", text, spikes.skipped_count)
 
     def _names(self) -> Iterator[Metric]:
@@ -394,7 +394,7 @@ class JobMetrics:
     def _protection(self) -> Iterator[Metric]:
         if protection := self._stats.protection:
             text = (
-                "Level of protection on Megatron's loop: 1 for restarts, 2 for snapshots, 3 for "
+                "Level of protection: 1 for restarts, 2 for snapshots, 3 for "
                 "fewer_replicas and 4 for reduced_tp. The label has its name."
             )
             number = list(Level).index(protection.level) + 1
@@ -404,13 +404,13 @@ class JobMetrics:
         stats = self._stats
         if copies := stats.plan and stats.plan.snapshot_copies:
             text = (
-                "Number of nodes that hold each in-memory snapshot on Megatron's loop. The value "
+                "Number of nodes that hold each in-memory snapshot. The value "
                 "is 0 if the job takes no snapshots."
             )
             are_taken = stats.sees_steps and not stats.why_no_snapshots
             yield gauge("snapshot_copies", text, copies if are_taken else 0)
             text = (
-                "Steps between two in-memory snapshots on Megatron's loop. A value above 1 means "
+                "Steps between two in-memory snapshots. A value above 1 means "
                 "that copying them cannot keep up, or that they are spaced out on purpose."
             )
             yield gauge("snapshot_interval_steps", text, stats.snapshot_interval)
@@ -440,18 +440,15 @@ class JobMetrics:
         stats = self._stats
         if stats.plan is not None and (guests := stats.plan.guests) is not UNSET:
             text = (
-                "Number of guests on Megatron's loop. A guest is a replica, or a group of "
+                "Number of guests. A guest is a replica, or a group of "
                 "replicas, that lost GPUs and continues at a reduced TP degree."
             )
             yield gauge("guests", text, len(guests))
-            text = (
-                "Fraction of each step's samples that reduced-TP replicas (guests) compute "
-                "on Megatron's loop."
-            )
+            text = "Fraction of each step's samples that reduced-TP replicas (guests) compute."
             share = sum(guest.samples / guest.batch for guest in guests)
             yield gauge("guest_samples_ratio", text, share)
             text = (
-                "Whether a replica that loses a GPU on Megatron's loop may continue at a reduced "
+                "Whether a replica that loses a GPU may continue at a reduced "
                 "TP degree (1) or is dropped (0). `everstep status` shows the reason for a 0."
             )
             yield gauge("guests_allowed", text, int(not stats.why_no_guests))
@@ -461,7 +458,7 @@ class JobMetrics:
         if stats.plan is None or not stats.plan.snapshot_copies:
             return
         text = (
-            "Number of ranks after recoveries on Megatron's loop, by whether their process was "
+            "Number of ranks after recoveries, by whether their process was "
             "kept, was a warm spare or is new. `everstep status` says why no more were kept."
         )
         ranks = (((it,), counted[f"{it} ranks"]) for it in ("kept", "warm_spare", "new"))
@@ -477,7 +474,7 @@ class JobMetrics:
         stats = self._stats
         if stats.obstacles is None:
             return
-        text = "Number of bans that are in force on Megatron's loop. `everstep status` lists them."
+        text = "Number of bans that are in force. `everstep status` lists them."
         bans = Counter(ban.subject for ban in stats.bans)
         yield gauges("bans", text, "subject", {subject.value: bans[subject] for subject in Subject})
         text = (

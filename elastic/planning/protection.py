@@ -29,7 +29,9 @@ class Level(StrEnum):
 _DESCRIPTIONS: Final = {
     Level.RESTARTS: "restarts (a failure costs every iteration that no checkpoint has)",
     Level.SNAPSHOTS: "snapshots (a failure costs few iterations, but a lost GPU needs a spare)",
-    Level.FEWER_REPLICAS: "fewer replicas (a lost GPU costs few iterations, and its replica is dropped)",
+    Level.FEWER_REPLICAS: (
+        "fewer replicas (a lost GPU costs few iterations, and its replica is dropped)"
+    ),
     Level.REDUCED_TP: "reduced TP (a lost GPU costs few iterations, and its replica can continue)",
 }
 

@@ -13,6 +13,7 @@ import msgspec
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import ErrorKind
+from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.run_files.incident import Incident, on_host, time_of_day
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import JobStatus
@@ -72,6 +73,12 @@ def attention_for(status: JobStatus, now: float) -> Attention:
     return Attention(False, *_while_not_training(status))
 
 
+def was_stopped_by_user(status: JobStatus) -> bool:
+    """Return whether `everstep stop` or Ctrl-C has ended the job."""
+    is_stopped = status.condition in (Condition.SAVED, Condition.INTERRUPTED)
+    return is_stopped and (ASKED in status.reason or "received SIGINT" in status.reason)
+
+
 def _while_training(status: JobStatus) -> tuple[Urgency, str]:
     chores = [*_lost_hardware(status), *_suspects(status)]
     if status.spike_since is not None:
@@ -128,10 +135,12 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
     if status.condition not in (Condition.SAVED, Condition.INTERRUPTED):
         remedy = _AFTER_ENDING.get(status.condition) or _remedy(status)
         return Urgency.NOW, f"{remedy} Then {_LAUNCH}."
+    if was_stopped_by_user(status):
+        return Urgency.NONE, f"A user has stopped the job. To continue, {_LAUNCH}."
     is_overdue = status.since is not None and now - status.since > REQUEUE_SECONDS
     restart = (
-        "The job is unfinished, and has not been started again. Unless it was stopped on purpose, "
-        f"ask {_SCHEDULER} why, and if it is not queued, {_LAUNCH}."
+        "The job is unfinished, and has not been started again. "
+        f"Ask {_SCHEDULER} why. If it is not queued, {_LAUNCH}."
     )
     return Urgency.NOW if is_overdue else Urgency.SOON, " ".join((*_lost_hardware(status), restart))
 

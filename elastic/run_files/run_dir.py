@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
+from typing import NamedTuple
 
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
 
@@ -81,6 +82,26 @@ def held(path: Path) -> Iterator[None]:
                     _remove_if_empty(path)
         if lock is not None:
             os.close(lock)
+
+
+class Launcher(NamedTuple):
+    """The launcher that last locked a run directory, such as "process 4711 on host7"."""
+
+    name: str = "unknown"
+    is_alive: bool | None = None
+    """None if that cannot be told, because a file system may keep its locks within each host."""
+
+
+def launcher_of(path: Path) -> Launcher:
+    """Return what the lock of a run directory says about its launcher."""
+    with suppress(OSError), (path / LOCK).open(errors="replace") as lock:
+        name = lock.read(1000) or Launcher().name
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return Launcher(name, True)
+        return Launcher(name, False if name.endswith(f" on {socket.gethostname()}") else None)
+    return Launcher()
 
 
 def check_free(path: Path) -> None:

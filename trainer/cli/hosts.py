@@ -215,20 +215,24 @@ def stop(
         typer.Option("--save", help="Save a checkpoint first, within checkpoint.grace_seconds."),
     ] = False,
 ) -> None:
-    """Stop a job that uses etcd, and free its name so that it can be started again.
+    """Stop a job on one node or on several, so that it can be started again.
 
     If you start the controllers and agents yourself, also use this command before you restart a job
-    that has ended, or whose processes were killed.
+    that has ended, or whose processes were killed. It frees the job's name in etcd.
 
     The exit code is 0 if the job has ended or, with `--no-wait`, was asked to end. It is 2 if there
     is no such job, and 6 if the job's processes did not answer.
     """
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.trainer.launch.roles import stop_job
+    from everstep.trainer.operations.stop import stop_local_job
 
     loaded = load_running_job(run, overrides or [])
     try:
-        stop_job(loaded, typer.echo, wait=wait, save=save)
+        if loaded.store.kind == "etcd" and loaded.store.endpoints:
+            stop_job(loaded, typer.echo, wait=wait, save=save)
+        else:
+            stop_local_job(run, typer.echo, wait=wait, save=save)
     except Unanswered as error:
         typer.echo(str(error), err=True)
         raise typer.Exit(ExitCode.UNANSWERED) from None

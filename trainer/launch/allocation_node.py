@@ -54,6 +54,7 @@ from everstep.elastic.run_files.tail import RunTail
 from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd, find_etcd
+from everstep.health.formatting import step_noun
 from everstep.health.node_signals import NodeState
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
@@ -130,7 +131,8 @@ def _participate(
     folder = current_start(run_dir)
     info, job = _check(allocation, read_job, run_dir)
     if job is not None and job.found.is_done(job.config):
-        says = f"completed: all {job.config.train.steps} steps were already committed."
+        noun = step_noun(job.config.script.loop)
+        says = f"completed: all {job.config.train.steps} {noun}s were already committed."
         return End(ExitCode.COMPLETED, says), is_first
     seconds = (job.config.health if job else HealthConfig()).spawn_timeout_seconds
     seconds = (job and job.config.cluster.start_timeout_seconds) or seconds

@@ -34,6 +34,7 @@ from everstep.elastic.run_files.run_dir import (
 )
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
+from everstep.health.formatting import step_noun
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.prepare import RunRefused, prepare
@@ -71,7 +72,8 @@ def run_job(
                 holding.enter_context(held(run_dir))
             config, run, found = prepare(config, faults, run_dir, Role.launcher(config, existing))
             if found.is_done(config):
-                reason = f"all {config.train.steps} steps were already committed"
+                noun = step_noun(config.script.loop)
+                reason = f"all {config.train.steps} {noun}s were already committed"
                 return RunResult("completed", reason, read_summary(run_dir))
             if not is_there:
                 holding.enter_context(held(run_dir))

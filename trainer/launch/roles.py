@@ -156,7 +156,6 @@ def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, sa
     """Stop a job through its key-value store, with a checkpoint if `save` is set. See `end_job`."""
     from everstep.elastic.store.open import open_store
 
-    _check_endpoints(config, "stop")
     lease_seconds = max(config.health.lease_seconds, config.health.leader_lease_seconds)
     grace = config.checkpoint.grace_seconds if save else None
 
@@ -203,9 +202,8 @@ def _check_node(config: RunConfig, node: int) -> None:
 def _check_endpoints(config: RunConfig | ShortJob, command: str) -> None:
     if config.store.kind != "etcd" or not config.store.endpoints:
         raise ValueError(
-            "This job is local: it starts with `everstep run`, and stops with Ctrl-C or SIGTERM. "
-            f"`everstep {command}` works only for a job that uses a shared etcd. Set store.kind: "
-            "etcd and store.endpoints: [host:port, ...]."
+            f"This job is local to one machine, but `everstep {command}` is for a job whose nodes "
+            "share an etcd. Set store.kind: etcd and store.endpoints: [host:port, ...]."
         )
 
 

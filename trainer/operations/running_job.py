@@ -39,6 +39,14 @@ def config_of_run(run_dir: Path) -> RunConfig:
     return RunConfig.model_validate({**settings, "store": store})
 
 
+class JobOver(ValueError):
+    """The job has ended, in the way that `condition` says."""
+
+    def __init__(self, run_dir: Path, condition: str) -> None:
+        super().__init__(f"The job in {run_dir} is over ({condition}). Start it again first.")
+        self.condition = condition
+
+
 class RunningJob:
     """The job that runs in a directory. `listener` receives its new steps and journal entries.
 
@@ -53,9 +61,7 @@ class RunningJob:
         self.listener: Listener = lambda _entry: None
         self.wait(lambda: True, 0.0)
         if self.is_over:
-            raise ValueError(
-                f"The job in {run_dir} is over ({self.stats.condition}). Start it again first."
-            )
+            raise JobOver(run_dir, self.stats.condition)
 
     @property
     def is_over(self) -> bool:

@@ -8,6 +8,10 @@ import msgspec
 
 from everstep.ntp.layout.ranges import Range
 
+ASKED = "everstep stop was called"
+"""The `reason` that marks a `StopRequested` message as coming from `everstep stop`. All versions
+write this value."""
+
 
 class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like=True):
     """A request from a user or a process to end the job. Key ``requests/stop``.

@@ -15,7 +15,7 @@ def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_
     assert (tmp_path / "saved/iter_0000003").is_dir(), "ranks have the launcher's working directory"
 
     again = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run
-    assert again.exit_code == 0 and "all 3 steps were already committed" in again.output
+    assert again.exit_code == 0 and "all 3 iterations were already committed" in again.output
 
     longer = run_job(tmp_path, *FLAGS, LONGER, options="").run
     assert longer.exit_code == 0 and "resumes after iteration 3" in longer.output, longer.output

@@ -92,7 +92,7 @@ def test_status_report_and_summary_fit_the_loop(job):
     for words in (
         "Megatron's training loop",
         "2 replicas of TP1 x PP1",
-        "after every step, on two nodes",
+        "after every iteration, on two nodes",
     ):
         assert words in status
     assert "iter_0000006" in status and "TP by replica" not in status and "slowest" not in status

@@ -67,7 +67,7 @@ HANGS: dict[Signal, tuple[FaultKind, str]] = {
     NotReady(DEVICE, 1, 120.04): (FaultKind.HANG, "no first heartbeat 120 s after start"),
     HeartbeatLost(DEVICE, 1, 3.125, 3.0, Activity.COMPUTING, 17): (
         FaultKind.HEARTBEAT_LOST,
-        "no heartbeat for 3.1 s (limit 3 s); the last one reported computing in step 17",
+        "no heartbeat for 3.1 s (limit 3 s); the last one reported computing",
     ),
     Stopped(DEVICE, 1, 0.5, 1.25): (
         FaultKind.HANG,
@@ -75,8 +75,7 @@ HANGS: dict[Signal, tuple[FaultKind, str]] = {
     ),
     NoProgress(DEVICE, 1, Activity.VOTE, 17, 12.5, Deadline(10.0, "floor")): (
         FaultKind.HANG,
-        "vote in step 17 took 12 s without waiting for other ranks, over the "
-        "deadline of 10 s (floor)",
+        "vote took 12 s without waiting for other ranks, over the deadline of 10 s (floor)",
     ),
 }
 

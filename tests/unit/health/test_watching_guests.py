@@ -64,7 +64,7 @@ def test_a_guest_that_ignores_its_order_is_told_by_the_step():
     assert str(hang).startswith(
         "guest rank 3 (node1/0) did not reach the collective; guest "
         "rank 3 (node1/0) is at line 3 and has "
-        "not started step 4, which rank 0 has started; rank 0 (node0/0) waits"
+        "not started iteration 5, which rank 0 has started; rank 0 (node0/0) waits"
     )
 
 
@@ -110,7 +110,7 @@ def test_the_long_waits_of_a_guest_do_not_delay_the_report_of_a_hang():
     stuck = beat(whole(0, False), Activity.VALIDATION, 11.0)
     assert stall_of(idle, stuck).device == stuck.device
     cause = cause_of([stuck], [idle])
-    assert "node0/0 has waited in validation of step 4 for 11 s" in cause
+    assert "node0/0 has waited in validation for 11 s" in cause
     assert "; rank 0 (node0/0) did not reach the collective" in cause
 
 

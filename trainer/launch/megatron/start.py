@@ -121,7 +121,7 @@ class MegatronStart(Resumable):
             how = f"It starts with the first iteration{weights}."
         how = " ".join((how, *self.notes))
         if self.earlier is not None:
-            steps = counted(self.earlier.committed_steps, "committed step")
+            steps = counted(self.earlier.committed_steps, "committed iteration")
             return f"{run_dir} has a run with {steps}. {how}"
         return f"This is a new run. {how}" if self.source else None
 

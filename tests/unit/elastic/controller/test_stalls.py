@@ -54,7 +54,7 @@ def test_the_cause_names_the_longest_wait() -> None:
         stalls.record_stall(node, stall(node, seconds=seconds))
     assert stalls.cause(MEMBERS, now=5, grace_seconds=0) == (
         "all workers wait for each other; "
-        "node1/0 has waited in gradient_sync of step 4 for 12 s, more than 10 s (floor)"
+        "node1/0 has waited in gradient_sync for 12 s, more than 10 s (floor)"
     )
 
 

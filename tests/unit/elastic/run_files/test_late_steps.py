@@ -32,7 +32,8 @@ from everstep.elastic.run_files.trained import notice_of
 from everstep.health.events import DeviceId
 from everstep.trainer.views.charts import Series, loss_chart
 from everstep.trainer.views.compare import compare_runs
-from everstep.trainer.views.live import describe, view
+from everstep.trainer.views.event_text import describe
+from everstep.trainer.views.live import view
 from everstep.trainer.views.status import render
 
 Entry = dict[str, Any]
@@ -146,7 +147,12 @@ def test_such_steps_get_their_lines_though_their_plan_is_unknown() -> None:
 
 def test_status_says_where_snapshots_are_and_what_is_left_out() -> None:
     text = shown(*RECOVERED)
-    for words in ("50007", "1 replica of TP1 x PP1", "after every step, on two nodes", "dropped"):
+    for words in (
+        "50007",
+        "1 replica of TP1 x PP1",
+        "after every iteration, on two nodes",
+        "dropped",
+    ):
         assert words in text
     assert "slot" not in text
     alone = shown(BEGUN[0], plan(1010.0, 1, 2, copies=1))
@@ -155,7 +161,7 @@ def test_status_says_where_snapshots_are_and_what_is_left_out() -> None:
 
 def test_rare_snapshots_are_in_status_and_metrics_until_the_next_plan() -> None:
     rare = {"event": "snapshot_interval", "at": 1070.0, "step": FIRST + 3, "steps": 4.0}
-    assert "only every 4 steps (because the network cannot keep up)" in shown(*BEGUN, rare)
+    assert "only every 4 iterations (because the network cannot keep up)" in shown(*BEGUN, rare)
     assert job_status(progress_rows(*BEGUN), 1300.0).condition is Condition.SILENT
     assert job_status(progress_rows(*BEGUN, rare), 1300.0).condition is Condition.STEPPING
     metrics, intervals = JobMetrics("1"), []
@@ -176,7 +182,9 @@ def test_the_cost_and_the_age_of_snapshots_are_in_status_and_metrics() -> None:
         {"event": "snapshot_interval", **when, "steps": 4.0, "cause": "overhead"},
         {"event": "snapshot_cost", **when, "generation": 1, "buffers": 2, "overhead": 0.009},
     )
-    assert "every 4 steps (to save time, see megatron.max_snapshot_overhead)" in shown(*entries)
+    assert "every 4 iterations (to save time, see megatron.max_snapshot_overhead)" in shown(
+        *entries
+    )
     assert "4 copies of the state in host memory, and 0.90% more time" in shown(*entries)
     metrics = JobMetrics("1")
     for entry in entries:
@@ -200,7 +208,7 @@ def test_status_shows_an_uncommitted_step_until_a_recovery_undoes_it() -> None:
     status = job_status(stats, 1350.0, FIRST + 100)
     assert status == replace(before, trained=notice_of(TRAINED))
     Console(file=(text := io.StringIO()), width=250).print(render(status))
-    for part in "50030/50099 (from 0), trained", "1.2500", "step 50002, which ended":
+    for part in "50031/50100, trained", "1.2500", "iteration 50003, which ended":
         assert part in text.getvalue()
     assert job_status(stats, 1500.0).condition is Condition.SILENT
     for entry in plan(1400.0, 2, 1), *phases(2, 1401.0, 1402.0, 1403.0):
@@ -228,7 +236,7 @@ def test_the_panel_shows_an_uncommitted_step() -> None:
     ) as show:
         for entry in *map(typed, SPACED), notice_of(TRAINED):
             show(entry)
-    assert "50030/50099" in text.getvalue()
+    assert "50031/50100" in text.getvalue()
 
 
 def test_an_uncommitted_step_reaches_readers_but_no_record(tmp_path: Path) -> None:
@@ -269,7 +277,7 @@ def test_the_view_shows_a_traceback_once_and_leaves_steps_to_megatron(is_termina
     assert text.getvalue().count("File {train.py}") == 1
     assert "[gpt] step" not in text.getvalue()
     assert ("on two nodes" in text.getvalue()) == is_terminal
-    assert "in step 50003 on node0/0#1: KeyError: 'x'" in shown(*BEGUN, error)
+    assert "iteration 50004: the script failed on node0/0: KeyError: 'x'" in shown(*BEGUN, error)
 
 
 def test_what_is_loaded_is_named_by_megatrons_iterations() -> None:

@@ -11,7 +11,8 @@ from journals import entry_of
 from rich.console import Console
 
 from everstep.elastic.config.cluster import ParallelConfig
-from everstep.trainer.views.live import WAITING_LINES, _Panel, describe, view
+from everstep.trainer.views.event_text import describe
+from everstep.trainer.views.live import WAITING_LINES, _Panel, view
 
 PARALLEL = ParallelConfig(tensor=4, replicas=2)
 MEMBERS = [f"node{node}/{index}#1" for node in range(2) for index in range(4)]

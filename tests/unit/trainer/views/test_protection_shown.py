@@ -8,7 +8,7 @@ from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, RecoveryCheckedEntry
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.status import job_status
-from everstep.trainer.views.live import describe
+from everstep.trainer.views.event_text import describe
 from everstep.trainer.views.status import render
 
 START = StartEntry(loop="megatron", obstacles={})

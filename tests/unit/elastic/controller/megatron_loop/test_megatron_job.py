@@ -149,7 +149,7 @@ def test_without_checkpoints_a_job_that_lost_committed_steps_halts(start):
     stage.answer()
     stage.wait(LIMITS.spawn_timeout_seconds)
     assert stage.finish.outcome == "halted"
-    assert "no snapshot of step 4 is left, and there are no checkpoints" in stage.finish.reason
+    assert "no snapshot of iteration 5 is left, and there are no checkpoints" in stage.finish.reason
 
 
 def test_a_failure_before_the_first_commit_starts_the_same_way_again(start):
@@ -471,7 +471,7 @@ def test_a_halt_after_too_many_recoveries_saves_first():
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "halted"
-    assert "6 attempts committed no step" in stage.finish.reason
+    assert "6 attempts committed no iteration" in stage.finish.reason
     assert len(stage.entries("halt")) == 1
 
 

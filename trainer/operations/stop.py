@@ -1,0 +1,71 @@
+"""`everstep stop` for a job on one machine, whose store only its own processes can reach."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from everstep.elastic.launch.stored_job import ANSWER_SECONDS, Unanswered, over_message
+from everstep.elastic.protocol.messages import Stop, StopRequested
+from everstep.elastic.protocol.messages.requests import ASKED
+from everstep.elastic.run_files.job_stats import Condition
+from everstep.elastic.run_files.run_dir import INPUTS, Launcher, launcher_of
+from everstep.trainer.operations.running_job import (
+    LOOK_SECONDS,
+    PROGRESS_SECONDS,
+    JobOver,
+    RunningJob,
+)
+
+
+def stop_local_job(run: Path, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
+    """Stop the job of a run directory, or of its config.yaml, with a checkpoint if `save` is set.
+
+    Raises ValueError if there is no such job, Unanswered if it does not end, and OSError.
+    """
+    if run.is_file() and run.name != INPUTS[0]:
+        raise ValueError(
+            f"{run} has no store.endpoints, so it does not say where the job runs. Give the job's "
+            "run directory instead."
+        )
+    run_dir = run.parent if run.is_file() else run
+    try:
+        job = RunningJob(run_dir)
+    except JobOver as over:
+        notify(f"The job in {run_dir} has already ended ({over.condition}).")
+        return
+    launcher = launcher_of(run_dir)
+    if launcher.is_alive is False:
+        raise ValueError(f"No job runs in {run_dir}: its launcher ({launcher.name}) is gone.")
+    try:
+        job.request(StopRequested(ASKED, save=save, by_user=True))
+    except ValueError:
+        if not job.is_over:
+            raise _unanswered(launcher) from None
+    notify(f"Asked job {job.config.job} to {'save and ' * save}end.")
+    if not wait:
+        return
+    _await_end(job, ANSWER_SECONDS + job.config.checkpoint.grace_seconds, notify)
+    notify(over_message(job.config.job, Stop(job.stats.reason, job.stats.condition)))
+    if save and job.stats.condition not in (Condition.SAVED, Condition.COMPLETED):
+        notify("The job saved no checkpoint.")
+
+
+def _await_end(job: RunningJob, seconds: float, notify: Callable[[str], None]) -> None:
+    """Wait until the job has ended, and its launcher has freed the run directory for the next."""
+    began = told = time.monotonic()
+    while not job.wait(lambda: job.is_over, 0.0) or launcher_of(job.run_dir).is_alive:
+        now = time.monotonic()
+        if now - began > seconds:
+            raise _unanswered(launcher_of(job.run_dir))
+        if now - told > PROGRESS_SECONDS:
+            notify(f"Waiting for the job to end ({now - began:.0f} s of at most {seconds:.0f} s).")
+            told = now
+        time.sleep(LOOK_SECONDS)
+
+
+def _unanswered(launcher: Launcher) -> Unanswered:
+    return Unanswered(
+        f"The job has not ended. If its launcher ({launcher.name}) still runs, send it SIGTERM."
+    )
