@@ -5,7 +5,7 @@ Alerts carry the advice as a label, so it has nothing that changes by the second
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from typing import Final
 
@@ -19,10 +19,11 @@ from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import JobStatus
 from everstep.health.events import FaultKind
 
-REQUEUE_SECONDS: Final = 900.0
+REQUEUE_SECONDS: Final = 3600.0
 """The time that a scheduler gets to start a saved job again."""
 _SCHEDULER: Final = "the scheduler (`squeue`, `kubectl get pods`)"
 _LAUNCH: Final = "launch the job again with the same command"
+_REPAIR_STORAGE: Final = "Repair the checkpoint storage, or free space on it."
 _REMEDIES: Final[dict[str, str]] = {
     ErrorKind.EXCEPTION: "Fix the error in the script, its flags or its data.",
     ErrorKind.STORAGE: "Repair the storage that the error names, or its mount.",
@@ -64,6 +65,9 @@ class Attention(msgspec.Struct, frozen=True):
 
 def attention_for(status: JobStatus, now: float) -> Attention:
     """Return what the job needs at the time `now`."""
+    if status.not_started:
+        advice = f"Remove what keeps the job from starting. If it has given up, {_LAUNCH}."
+        return Attention(False, Urgency.NOW, advice)
     # A job that keeps failing also passes through these conditions in each attempt.
     is_running = status.condition in (Condition.STEPPING, Condition.DEGRADED)
     if is_running and not status.repeated_failure:
@@ -80,13 +84,14 @@ def was_stopped_by_user(status: JobStatus) -> bool:
 
 
 def _while_training(status: JobStatus) -> tuple[Urgency, str]:
-    chores = [*_lost_hardware(status), *_suspects(status)]
+    lacks_gpus = status.condition is Condition.DEGRADED and not status.spares
+    chores = [*(_missing_hardware if lacks_gpus else _lost_hardware)(status), *_suspects(status)]
     if status.spike_since is not None:
         chores.append("Watch the loss spike, and use `everstep rollback` if it does not end.")
     if status.failed_saves:
         storage = (
-            "Repair the checkpoint storage, or free space on it. Do not stop the job: its newest "
-            "state is only in memory, and it saves again by itself."
+            f"{_REPAIR_STORAGE} Do not stop the job: its newest state is only in memory, and it "
+            "saves again by itself."
         )
         return Urgency.NOW, " ".join((storage, *chores))
     if chores:
@@ -116,7 +121,7 @@ def _while_not_training(status: JobStatus) -> tuple[Urgency, str]:
             "The job continues by itself once it has enough GPUs, and gives up at "
             f"{time_of_day(status.waits_until)}."
         )
-        return Urgency.NOW, " ".join((*([*_lost_hardware(status)] or ["Add nodes."]), waits))
+        return Urgency.NOW, " ".join((*_missing_hardware(status), waits))
     last = _last_stop(status)
     has_repeated = last is not None and last.is_open and last.times > 1
     if status.repeated_failure or (has_repeated and status.condition is Condition.RECOVERING):
@@ -142,7 +147,8 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
         "The job is unfinished, and has not been started again. "
         f"Ask {_SCHEDULER} why. If it is not queued, {_LAUNCH}."
     )
-    return Urgency.NOW if is_overdue else Urgency.SOON, " ".join((*_lost_hardware(status), restart))
+    chores = [*_lost_hardware(status), *[_REPAIR_STORAGE] * bool(status.failed_saves), restart]
+    return Urgency.NOW if is_overdue else Urgency.SOON, " ".join(chores)
 
 
 def _last_stop(status: JobStatus) -> Incident | None:
@@ -154,13 +160,27 @@ def _remedy(status: JobStatus) -> str:
     last = _last_stop(status)
     if last is None or not last.is_open:
         if status.failed_saves:
-            return "Repair the checkpoint storage, or free space on it."
+            return _REPAIR_STORAGE
         return "Remove the cause that the job's reason names."
     remedy = _REMEDIES.get(last.kind)
     if remedy is None and last.times == 1:
         remedy = " ".join(_lost_hardware(status))
     log = f" The rank's output is in {last.log_file}." if last.log_file else ""
     return (remedy or "Find out why the rank fails.") + log
+
+
+def _missing_hardware(status: JobStatus) -> Iterator[str]:
+    """Advise a job that lacks GPUs, even if none has failed, as after a drain or a late start."""
+    if status.lost_gpus:
+        yield from _lost_hardware(status)
+    elif status.absent_nodes:
+        yield f"Bring back or replace {_nodes(status, status.absent_nodes)}."
+    else:
+        yield f"Add nodes, or ask {_SCHEDULER} why some do not run."
+
+
+def _nodes(status: JobStatus, nodes: Iterable[str]) -> str:
+    return ", ".join(few(on_host(node, status.hosts.get(node)) for node in nodes))
 
 
 def _lost_hardware(status: JobStatus) -> Iterator[str]:
@@ -174,8 +194,8 @@ def _lost_hardware(status: JobStatus) -> Iterator[str]:
         yield f"Bring back or replace {', '.join(few(nodes))}."
     if gpus:
         yield (
-            f"Test GPU {', '.join(few(gpus))} with `everstep health check`, and reset or replace "
-            "what is faulty."
+            f"Reset or replace GPU {', '.join(few(gpus))}, unless `everstep health check` passes "
+            "there."
         )
 
 
@@ -185,7 +205,7 @@ def _suspects(status: JobStatus) -> Iterator[str]:
     devices = {*banned, *(gpu.device for gpu in status.quarantined)}
     devices -= {gpu.device for gpu in status.lost_gpus}
     nodes = sorted({device.partition("/")[0] for device in devices})
-    if names := ", ".join(few(on_host(node, status.hosts.get(node)) for node in nodes)):
+    if names := _nodes(status, nodes):
         yield f"Check the GPUs and mounts of {names}, where the job has banned GPUs."
     if status.stragglers:
         yield "Have the straggler inspected, because it slows all ranks."

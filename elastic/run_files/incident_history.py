@@ -7,6 +7,7 @@ next plan fails in the same way, the incident continues.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -16,6 +17,7 @@ from everstep.elastic.controller.errors import without_numbers
 from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.checkpoints import (
+    CheckpointEntry,
     CheckpointGivenUpEntry,
     CheckpointUnreadableEntry,
 )
@@ -45,7 +47,7 @@ from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.incident import SAVE, Incident
 from everstep.health.events import FaultKind, Severity
-from everstep.health.formatting import gist
+from everstep.health.formatting import gist, step_name
 
 Sign = (
     FailureEntry
@@ -67,7 +69,7 @@ _RESPONSES: Final[dict[str, str]] = {
     Action.SWAP_SPARE: "moved the work to spare GPUs",
     Action.DROP_REPLICA: "continued with fewer replicas",
     Action.RESIZE: "continued at a new size",
-    Action.RESTORE: "went back to an earlier state",
+    Action.RESTORE: "resumed from an older snapshot or a checkpoint",
 }
 _ENDINGS: Final = {
     "completed": "completed",
@@ -123,7 +125,7 @@ class IncidentHistory:
         return [*self._older, *(case.incident for case in self._cases)]
 
     def add(self, entry: JournalEntry) -> list[Incident]:
-        """Add a journal entry, and return the incidents that it concludes."""
+        """Add a journal entry, and return the incidents that it shows to be over."""
         match entry:
             case StartEntry() | RestartEntry():
                 self.loop, self.sees_steps = entry.loop or "everstep", has_hooks(entry)
@@ -138,17 +140,21 @@ class IncidentHistory:
             case PlanEntry():
                 self._add_plan(entry)
             case WaitingForDevicesEntry():
-                self._respond("is waiting for GPUs")
+                self._respond("had to wait for GPUs")
             case RetryEntry():
-                self._respond("keeps trying")
+                self._respond("kept trying")
             case PhaseDoneEntry(phase="resume"):
                 self._began[self._generation] = entry.done_at
             case ResumedEntry() if self.sees_steps:
                 return self._resume(entry)
             case RunningEntry() if not self.sees_steps:
                 return self._resume(entry)
+            case CheckpointEntry():
+                for incident in (case.incident for case in self._cases):
+                    if incident.kind == SAVE and not incident.response:
+                        incident.response = f"later saved {step_name(entry.step, self.loop)}"
             case FinishEntry():
-                return self._respond(_ENDINGS.get(entry.outcome, "halted"))
+                self._respond(_ENDINGS.get(entry.outcome, "halted"))
             case _ if isinstance(entry, Sign):
                 self._add_sign(entry)
         return []
@@ -158,7 +164,8 @@ class IncidentHistory:
         found = self._read(sign)
         if found.device:
             found.host = found.host or self._host_of(found.device)
-            found.uuid = found.uuid or self._uuids.get(found.host or "", {}).get(found.device)
+        if found.device and isinstance(sign, HangEntry):
+            found.uuid = self._uuids.get(found.host or "", {}).get(found.device)
         if not self.sees_steps:
             found.step = None
         return found
@@ -169,7 +176,7 @@ class IncidentHistory:
     def _read(self, sign: Sign) -> Incident:
         if isinstance(sign, FailureEntry):
             return _of_failure(sign, self.loop)
-        member = getattr(sign, "member", None)
+        member = _member_of(sign)
         device, at = _device_of(member), sign.at
         program = "script" if self.sees_steps else "command"
         kind: str
@@ -188,7 +195,7 @@ class IncidentHistory:
                 cause = f"the {program} {verb}{f' on {device}' * bool(device)}: {gist(sign.error)}"
             case CheckpointUnreadableEntry():
                 kind = ErrorKind.STORAGE
-                cause = f"{device} could not read the checkpoint: {gist(sign.reason)}"
+                cause = f"{device} cannot read the checkpoint: {gist(sign.reason)}"
             case CheckpointGivenUpEntry():
                 kind, cause = SAVE, f"the checkpoint was not saved: {gist(sign.reason)}"
         return Incident(
@@ -276,23 +283,34 @@ class IncidentHistory:
 def _of_failure(failure: FailureEntry, loop: str) -> Incident:
     stops = failure.placed and failure.member is not None and failure.generation > 0
     verb = "failed" if failure.member else "has a problem"
-    is_node_lost = failure.kind == FaultKind.NODE_LOST
-    subject = f"{failure.device or 'the program'} {verb}"
-    return Incident(
+    found = Incident(
         at=failure.fault_at or failure.detected_at,
         kind=failure.kind,
-        cause=f"{subject}: {'the whole node is gone, as ' * is_node_lost}{gist(failure.evidence)}",
+        cause=f"{failure.device or 'the program'} {verb}: {gist(failure.evidence)}",
         loop=loop,
         step=max(failure.at_step, failure.worker_step or 0) if failure.generation else None,
         device=failure.device or _device_of(failure.member),
         host=failure.host or None,
         uuid=failure.gpu or None,
-        log_file=None if is_node_lost else _log_of(failure.member),
+        log_file=_log_of(failure.member),
         log=tuple(failure.log or ()),
         stopped_training=stops,
         response="" if stops else "was not interrupted",
         failed_at=failure.at,
     )
+    if failure.kind == FaultKind.NODE_LOST and found.device:
+        # Each of the node's workers has an entry, but none of their GPUs is to blame.
+        found.device, found.uuid, found.log_file = found.device.partition("/")[0], None, None
+        found.cause = f"{found.device} was lost with all its GPUs: {gist(failure.evidence)}"
+    return found
+
+
+def _member_of(sign: Sign) -> str | None:
+    if isinstance(sign, CheckpointGivenUpEntry):
+        # The reason begins with the worker whose save failed, if there is one.
+        named = re.match(r"node\d+/\d+#\d+", sign.reason)
+        return named[0] if named else None
+    return getattr(sign, "member", None)
 
 
 def _device_of(member: str | None) -> str | None:

@@ -164,6 +164,10 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The step of a snapshot on disk that is newer than `checkpoint`."""
     fewest_replicas: int = 1
     """The number of replicas below which the job waits for GPUs."""
+    absent_nodes: tuple[str, ...] = ()
+    """The nodes that had joined the job, but have no worker now."""
+    not_started: str | None = None
+    """Why a launch that is newer than all of the above has not started, if there is one."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -189,6 +193,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     copies, error = plan.snapshot_copies or None if plan else None, stats.script_error
     copies = 0 if stats.why_no_snapshots or not stats.sees_steps else copies
     when = f"in step {error.step} " if error and stats.sees_steps else ""
+    present = {f"node{node}" for node, workers in stats.ready.items() if workers}
     ready = sum(map(len, stats.ready.values()))
     return JobStatus(
         job=stats.job,
@@ -256,6 +261,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),
         incidents=_shown_incidents(stats.history.incidents),
         hosts=dict(stats.history.hosts),
+        absent_nodes=tuple(node for node in stats.history.hosts if node not in present),
         missing_workers=0 if stats.members else max(0, stats.workers - ready),
         waits_until=stats.waits_until or None if condition not in ENDED else None,
         snapshot_on_disk=stats.written.step if stats.written else None,

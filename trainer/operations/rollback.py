@@ -33,13 +33,14 @@ from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.saved_states import SavedStates
 from everstep.trainer.operations.running_job import PROGRESS_SECONDS, RunningJob, config_of_run
 from everstep.trainer.script.torchrun_flags import how_to_skip
-from everstep.trainer.views.status import StatusReader
+from everstep.trainer.views.status import StatusReader, open_run
 
 
 class Rollback:
     """The rollback of the run in a directory. Every method may raise ValueError and OSError."""
 
     def __init__(self, run_dir: Path) -> None:
+        open_run(run_dir)  # A job that never started has a status, but nothing to roll back.
         self._run_dir, self._status = run_dir, StatusReader(run_dir).read()
         config = config_of_run(run_dir)
         if problem := loop_of(config).rollback_problem():

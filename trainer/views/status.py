@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
@@ -19,6 +20,7 @@ from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
+from everstep.elastic.run_files.not_started import why_not_started
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
@@ -56,7 +58,8 @@ class StatusReader:
     """A reader of the status of a run directory. Raises ValueError if the directory has no run."""
 
     def __init__(self, run_dir: Path) -> None:
-        open_run(run_dir)
+        if not why_not_started(run_dir):
+            open_run(run_dir)
         self._run_dir, self.stats = run_dir, CachedStats(run_dir)
 
     def read(self) -> JobStatus:
@@ -65,6 +68,9 @@ class StatusReader:
         Raises NewerJournal if a newer version of everstep wrote the journal.
         """
         stats = self.stats.read(HostClocks("").wall())
+        if not stats.last_at and (why := why_not_started(self._run_dir)):
+            unborn = JobStats(job=self._run_dir.name, reason="The job has never started.")
+            return replace(job_status(unborn, 0.0), since=None, not_started=why)
         if not stats.last_at:
             raise ValueError(f"The journal in {self._run_dir} has no entry that can be read.")
         return status_now(stats, self._run_dir)
@@ -124,7 +130,10 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     status = job_status(stats, max(HostClocks("").wall(), stats.last_at), steps)
     together = config.get("megatron", {}).get("replicas_together", 1)
     groups = math.ceil(config.get("parallel", {}).get("min_replicas", 1) / together)
-    return msgspec.structs.replace(status, fewest_replicas=groups * together)
+    # A node that fails to join a job that trains may leave a note too.
+    is_down = status.condition in (*ENDED, Condition.SILENT, Condition.STARTING)
+    why = why_not_started(run_dir) if is_down else ""
+    return replace(status, fewest_replicas=groups * together, not_started=why or None)
 
 
 def json_of(status: JobStatus) -> str:

@@ -40,7 +40,7 @@ SHOWN_GPUS = 32
 
 def status_rows(status: JobStatus, now: float) -> Rows:
     """Yield the label and the text of each row, at the time `now`."""
-    yield from verdict_rows(status, now)
+    yield from _verdict_rows(status, now)
     yield from _incident_rows(status)
     yield from _trouble_rows(status, now)
     yield from _policy_rows(status, now)
@@ -53,7 +53,7 @@ def status_rows(status: JobStatus, now: float) -> Rows:
     yield from _protection_rows(status)
 
 
-def verdict_rows(status: JobStatus, now: float) -> Rows:
+def _verdict_rows(status: JobStatus, now: float) -> Rows:
     """Say whether the job trains, and whether anyone must act."""
     attention = attention_for(status, now)
     state = status.condition.replace("_", " ")
@@ -63,9 +63,12 @@ def verdict_rows(status: JobStatus, now: float) -> Rows:
         state = "trying again"
     if status.since is not None:
         ago = duration(max(0.0, now - status.since))
-        state += f" since {time_of_day(status.since)} ({ago} ago)"
+        preposition = "at" if status.condition in ENDED else "since"
+        state += f" {preposition} {time_of_day(status.since)} ({ago} ago)"
     yield "training", f"{'Yes' if attention.is_training else 'No'}, {state}."
     yield "action", str(attention)
+    if status.not_started:
+        yield "not started", status.not_started
     yield "reason", status.reason
 
 

@@ -84,7 +84,8 @@ def test_a_stopped_and_a_silent_command_resume_from_the_newest_complete_checkpoi
         digests=False,
     )
     assert run.summary["outcome"] == "completed", run.output
-    stopped, silent = (line for line in run.output.splitlines() if "The command hung" in line)
+    hangs = (line for line in run.output.splitlines() if "the command hung" in line)
+    stopped, silent = (line for line in hangs if "Incident:" not in line)
     assert "stopped (state T)" in stopped and "all ranks silent" in silent
     assert "start 0 of rank 1 loads []" in run.output and "step-15 is incomplete" in run.output
     for rank in range(2):

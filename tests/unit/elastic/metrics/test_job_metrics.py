@@ -156,7 +156,8 @@ def test_series_are_there_from_the_beginning_and_failures_add_none() -> None:
     many = [failure(107.0 + n / 100, n) for n in range(50)]
     after = series_of(fed([*BEGUN, *many, *LOST])).keys()
     new = sorted(name for name, _ in after - before)
-    named = [f"everstep_{which}_failure_timestamp_seconds" for which in ("last", "recent")]
+    described = "incident", "last_failure", "last_incident", "recent_failure"
+    named = [f"everstep_{which}_timestamp_seconds" for which in described]
     assert new == [*named, "everstep_replicas"]
     assert before <= after
 

@@ -162,7 +162,7 @@ def test_the_command_prints_and_ends_by_the_condition(
     printed = CliRunner().invoke(app, ["status", str(tmp_path)])
     assert printed.exit_code == code, printed.output
     assert f"demo: {outcome}" in printed.output
-    assert "process_exit of node1/2" in printed.output
+    assert "node1/2 failed" in printed.output
     as_json = CliRunner().invoke(app, ["status", str(tmp_path), "--json"])
     assert json.loads(as_json.output)["condition"] == Condition(outcome)
 
@@ -204,7 +204,10 @@ def test_gpus_that_keep_up_are_not_listed_as_slowest(tmp_path: Path) -> None:
     assert "node0/0 1.04 x" in output and "0.88 x" not in output
 
 
-def test_status_and_report_have_the_same_figures(tmp_path: Path) -> None:
+def test_status_and_report_have_the_same_figures(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("everstep.elastic.run_files.status.SILENT_SECONDS", float("inf"))
     more = {"tokens": 4096, "learning_rate": 3e-4, "grad_norm": 0.75, "slowest": [1, 1.25]}
     lines = [line | more for line in steps(*range(104, 124))]
     for step in (0, 10):

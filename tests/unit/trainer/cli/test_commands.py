@@ -41,11 +41,14 @@ def test_the_exit_codes_in_a_help_exist(name: str) -> None:
     assert {int(code) for code in codes} <= set(ExitCode)
 
 
-@pytest.mark.parametrize("words", [["stop"], ["drain", "0"]])
-def test_stop_and_drain_read_a_run_directory(words: list[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [(["stop"], "journal.jsonl is missing"), (["drain", "0"], "This job is local")],
+)
+def test_stop_and_drain_read_a_run_directory(words: list[str], said: str, tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(DEMO.read_text())
     ended = CliRunner().invoke(app, [words[0], str(tmp_path), *words[1:]])
-    assert "This job is local" in ended.output
+    assert said in ended.output
 
 
 def test_a_command_whose_reader_left_ends_quietly() -> None:

@@ -201,6 +201,8 @@ def test_the_configuration_that_a_run_keeps_is_a_job_file(job):
     prepared = job.prepare()
     (job.folder / "kept.yaml").write_bytes(prepared.run.inputs["config.yaml"])
     assert load(job.folder / "kept.yaml").model_dump() == prepared.config.model_dump()
+    kept = yaml.safe_load(prepared.run.inputs["config.yaml"])
+    assert "learning_rate" not in kept["train"] and "vocab_size" not in kept["model"]
 
 
 @pytest.mark.parametrize(

@@ -116,7 +116,10 @@ def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest(
     panel = _Panel("job", PARALLEL, 60)
     panel.listen(entry_of("plan", plan(dict(SLOTS))))
     panel.listen(
-        entry_of("failure", {"member": MEMBERS[6], "device": "x", "evidence": "hot", "at_step": 3})
+        entry_of(
+            "failure",
+            {"member": MEMBERS[6], "device": "x", "evidence": "hot", "at_step": 3, "generation": 1},
+        )
     )
     line = {"loss": 2.0, "seconds": 0.5, "tokens": 1000, "slowest": (1, 1.5)}
     for step in range(10):
@@ -125,7 +128,7 @@ def test_eighty_columns_have_speed_time_left_validation_failure_and_the_slowest(
     text = "\n".join(shown(panel, 80)).replace("\N{NO-BREAK SPACE}", " ")
     assert "step 9/59   loss 2.0000   tokens/s 2,000   time left 25 s" in text
     assert "validation loss 2.5000 (step 0)" in text
-    assert "last failure  x failed: hot (step 3)" in text
+    assert "last incident  1970-01-01 00:00:00 UTC, step 3: x failed: hot" in text
     assert "slowest  replica 1 in 100% of recent steps, taking 1.50 x as long" in text
     for step in range(10, 16):
         panel.listen(entry_of("step", {"step": step, **line, "slowest": (0, 1.5)}))

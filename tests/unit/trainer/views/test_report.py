@@ -116,7 +116,7 @@ def test_the_page_of_a_long_run_is_bounded(tmp_path: Path) -> None:
     write(tmp_path, journal, steps(20_000))
     page = report(tmp_path)
     assert len(page) < 2_000_000
-    assert page.count("process_exit") == MOST_ROWS + 1, "and one in the table of kinds"
+    assert page.count(" failed: ") == MOST_ROWS
 
 
 @pytest.mark.parametrize("number", [10, MOST_POINTS, 100_000])

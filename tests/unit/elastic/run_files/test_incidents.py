@@ -1,0 +1,185 @@
+"""What the status tells somebody on call about each kind of incident."""
+
+import json
+
+import pytest
+from journals import typed
+from typer.testing import CliRunner
+
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.not_started import note_not_started
+from everstep.elastic.run_files.status import job_status
+from everstep.trainer.cli.main import app
+from everstep.trainer.views.event_text import Narrator
+from everstep.trainer.views.status_rows import status_rows
+
+
+def event(name, at, **fields):
+    return typed({"event": name, "at": float(at), **fields})
+
+
+def plan(at, generation, action="CONTINUE", replicas=2, resume_step=8):
+    slots = {f"replica {n} slot 0": f"node{n}/0#1" if n < replicas else None for n in range(2)}
+    layout = {"slots": slots, "degrees": [[1]] * replicas, "throughput": replicas / 2}
+    state = {"resume_step": resume_step, "redone": generation > 1, "snapshot_copies": 1}
+    return [
+        event("plan", at, generation=generation, action=action, **layout, **state),
+        event("phase_done", at + 9, generation=generation, phase="resume", done_at=at + 9.0),
+        event("running", at + 9, generation=generation),
+    ]
+
+
+def recovered(at, generation, *layout):
+    return [*plan(at, generation, *layout), event("resumed", at + 20, generation=generation)]
+
+
+def failure(at, device, kind="process_exit", evidence="killed", **fields):
+    who = {"id": device, "device": device, "member": f"{device}#1", "host": f"dgx{device[4]}"}
+    when = {"detected_at": float(at), "at_step": 9, "generation": 1, "placed": True}
+    return event(
+        "failure", at, kind=kind, severity="fatal", evidence=evidence, **who | when | fields
+    )
+
+
+def raised(at, generation, kind, error):
+    """The journal has an exception's traceback only the first time."""
+    fields = {"generation": generation, "step": 9, "member": "node1/0#1", "error": error}
+    return [
+        *[event("script_error", at, **fields)] * (generation == 1),
+        event("quiesce", at),
+        event("attempt_failed", at + 1, kind=kind, detected_at=float(at), **fields),
+    ]
+
+
+START = event("start", 0, job="gpt", loop="megatron", workers=2, obstacles={})
+READY = [event("workers_ready", 1, node=n, ready=[f"node{n}/0#1"], host=f"dgx{n}") for n in (0, 1)]
+BEGUN = [START, *READY, *plan(2, 1, resume_step=0)]
+XID = failure(100, "node1/0", "xid", "XID 79", gpu="GPU-1")
+WHERE = "1970-01-01 00:01:40 UTC, host dgx1, iteration 10:"
+
+
+def shown(*entries, after=1.0):
+    stats = JobStats()
+    for entry in entries:
+        stats.add(entry)
+    now = stats.last_at + after
+    rows = dict(status_rows(job_status(stats, now), now))
+    assert list(rows)[:2] == ["training", "action"]
+    return rows
+
+
+def test_a_lost_gpu_needs_a_repair_and_the_last_replica_promises_nothing():
+    rows = shown(*BEGUN, XID, *recovered(102, 2, "DROP_REPLICA", 1))
+    assert rows["training"].startswith("Yes, with GPUs missing")
+    assert rows["action"].startswith("Needed soon. Reset or replace GPU node1/0 on host dgx1")
+    assert rows["incident"] == (
+        "1970-01-01 00:01:40 UTC, host dgx1, GPU-1, iteration 10: node1/0 failed: XID 79. The job "
+        "continued with fewer replicas. Training resumed after 11 s, and repeated 2 iterations."
+    )
+    assert "Another lost GPU would stop training" in rows["protection"]
+    assert rows["checkpoint"] == "none saved by this run"
+
+
+def test_hardware_is_the_cause_even_if_a_thousand_peers_report_first():
+    peers = [failure(100, f"node0/{index}", evidence="NCCL error") for index in range(1000)]
+    rows = shown(*BEGUN, *peers, XID)
+    assert "node1/0 failed: XID 79. It also hit node0/0 on host dgx0" in rows["incident"]
+    assert "and 997 more" in rows["incident"] and "earlier" not in rows
+
+
+def test_a_warning_and_the_exit_that_follows_are_one_incident():
+    warning = failure(99, "node1/0", "ecc", "ECC errors", id="ecc", member=None, placed=False)
+    assert "was not interrupted" in shown(*BEGUN, warning)["incident"]
+    rows = shown(*BEGUN, warning, failure(100, "node1/0", same_as=["ecc"]), *recovered(102, 2))
+    assert "ECC errors. The job restarted" in rows["incident"] and "earlier" not in rows
+
+
+def test_the_iteration_is_the_workers_own_if_the_controller_lags():
+    rows = shown(*BEGUN, failure(100, "node1/0", worker_step=11), *recovered(102, 2))
+    assert "iteration 12:" in rows["incident"] and "repeated 4 iterations" in rows["incident"]
+
+
+def test_a_lost_node_is_told_once_and_is_urgent_if_the_job_waits():
+    lost = [failure(100, f"node1/{n}", "node_lost", "no lease", placed=n > 0) for n in range(8)]
+    waits = event("quiesce", 100), event("waiting_for_devices", 101, seconds=600.0)
+    rows = shown(*BEGUN, *lost, *waits)
+    assert rows["action"].startswith("Needed now. Bring back or replace node1 on host dgx1. ")
+    headline = f"{WHERE} node1 was lost with all its GPUs: no lease."
+    assert rows["incident"] == f"{headline} The job had to wait for GPUs." and "earlier" not in rows
+    assert [*filter(None, map(Narrator("megatron").tell, lost))] == [headline]
+
+
+def test_a_drained_node_is_named_while_the_job_lacks_it():
+    rows = shown(*BEGUN, *recovered(102, 2, "DROP_REPLICA", 1), event("drained", 130, node=1))
+    assert rows["action"].startswith("Needed soon. Bring back or replace node1 on host dgx1")
+
+
+def test_a_hang_that_is_over_needs_no_action():
+    hang = event("hang", 100, cause="stuck", devices=["node1/0"], step=9, reason="rank 1 is stuck")
+    back = event("workers_ready", 101, node=1, ready=["node1/0#2"], host="dgx1")
+    rows = shown(*BEGUN, hang, failure(100, "node1/0", "hang"), back, *recovered(102, 2))
+    assert rows["action"].startswith("None needed") and "earlier" not in rows
+    assert rows["incident"].startswith(f"{WHERE} training hung: rank 1 is stuck. The job restarted")
+
+
+def failing_twice(kind, error):
+    return [*BEGUN, *raised(100, 1, kind, error), *recovered(102, 2), *raised(130, 2, kind, error)]
+
+
+def test_a_script_error_that_halts_asks_for_a_fix_and_blames_no_gpu():
+    rows = shown(*failing_twice("exception", "KeyError"), event("finish", 140, outcome="halted"))
+    assert rows["training"].startswith("No, halted at 1970-01-01 00:02:20 UTC")
+    assert rows["action"].startswith("Needed now. Fix the error in the script")
+    assert "logs/node1-0.1.log" in rows["action"]
+    assert rows["incident"] == (
+        f"{WHERE} the script failed on node1/0: KeyError. It happened 2 times in a row. "
+        "The job halted."
+    )
+
+
+def test_a_job_does_not_count_as_training_in_each_attempt_of_a_storage_outage():
+    retry = event("retry", 131, generation=2, reason="it keeps failing")
+    outage = [*failing_twice("storage", "Stale file handle"), retry, *plan(150, 3)]
+    rows = shown(*outage)
+    assert rows["training"].startswith("No, trying again")
+    assert rows["action"].startswith("Needed now. Repair the storage")
+    rows = shown(*outage, event("resumed", 170, generation=3))
+    assert rows["action"].startswith("None needed") and "resumed after 59 s" in rows["incident"]
+
+
+def test_failing_saves_are_urgent_until_one_succeeds():
+    save = {"step": 9, "generation": 1, "reason": "node1/0#1: No space left"}
+    failed = [event("checkpoint_given_up", 99 + n, failures=n, **save) for n in (1, 2)]
+    rows = shown(*BEGUN, *failed)
+    assert rows["training"].startswith("Yes") and "Do not stop the job" in rows["action"]
+    rows = shown(*BEGUN, *failed, event("checkpoint", 120, step=11))
+    assert rows["action"] == "None needed." and rows["incident"].startswith(WHERE)
+    assert rows["incident"].endswith("2 times in a row. The job later saved iteration 12.")
+
+
+@pytest.mark.parametrize(
+    ("reason", "after", "action"),
+    [
+        ("the launcher received SIGTERM", 60, "Needed soon"),
+        ("the launcher received SIGTERM", 7200, "Needed now"),
+        ("the launcher received SIGINT", 7200, "None needed"),
+        ("everstep stop was called", 7200, "None needed"),
+    ],
+)
+def test_a_saved_job_must_come_back_unless_a_user_stopped_it(reason, after, action):
+    rows = shown(*BEGUN, event("finish", 100, outcome="saved", reason=reason), after=after)
+    assert rows["action"].startswith(action)
+
+
+def test_a_start_that_lacks_a_node_becomes_urgent():
+    assert shown(START, READY[0])["action"].startswith("None needed")
+    rows = shown(START, READY[0], after=3600)
+    assert rows["action"].startswith("Needed now. The job has not started")
+    assert rows["not ready"] == "1 worker. Nodes that joined: node0 on host dgx0"
+
+
+def test_a_job_that_was_refused_before_its_journal_has_a_status(tmp_path):
+    note_not_started(tmp_path, "dgx1 refused --misspelled")
+    assert "--misspelled" in CliRunner().invoke(app, ["status", str(tmp_path)]).output
+    status = json.loads(CliRunner().invoke(app, ["status", str(tmp_path), "--json"]).output)
+    assert (status["attention"]["is_training"], status["attention"]["urgency"]) == (False, "now")
