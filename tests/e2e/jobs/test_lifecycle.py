@@ -13,7 +13,10 @@ from pathlib import Path
 
 import pytest
 import yaml
+from typer.testing import CliRunner
 
+from everstep.elastic.run_files.run_dir import held
+from everstep.trainer.cli.main import app
 from tests.e2e.jobs.launcher import (
     EVERSTEP,
     ONE_PIECE,
@@ -49,6 +52,34 @@ def test_ctrl_c_ends_the_run_and_everything_in_it(config: Path, tmp_path: Path) 
         assert started.left_over() == ()
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert summary["outcome"] == "saved"
+
+
+@pytest.mark.parametrize(
+    ("store", "options", "outcome"),
+    [
+        ("memory", ["--save"], "saved"),
+        pytest.param("memory", [], "interrupted", marks=pytest.mark.chaos),
+        pytest.param("etcd", ["--save"], "saved", marks=pytest.mark.chaos),
+    ],
+)
+def test_stop_ends_a_job_on_one_machine_and_frees_its_directory(
+    config: Path, tmp_path: Path, store: str, options: list[str], outcome: str
+) -> None:
+    run_dir = tmp_path / "run"
+    stop = ["stop", str(run_dir), *options]
+    settings = "--set", ENDLESS, "--set", f"store.kind={store}"
+    with launch(["run", str(config), *settings, "--run-dir", str(run_dir)]) as started:
+        started.wait_for_lines(run_dir / "steps.jsonl", 1)
+        # A copy looks like the directory of a job that was killed.
+        killed = CliRunner().invoke(app, ["stop", shutil.copytree(run_dir, f"{run_dir}-copy")])
+        assert killed.exit_code == 2 and f"process {started.process.pid} " in killed.output
+        stopped = CliRunner().invoke(app, stop)
+        assert stopped.exit_code == 0 and f"is over ({outcome}" in stopped.output, stopped.output
+        with held(run_dir):
+            assert json.loads((run_dir / "summary.json").read_text())["outcome"] == outcome
+    again = CliRunner().invoke(app, stop)
+    assert again.exit_code == 0 and "already ended" in again.output
+    assert "A user has stopped" in CliRunner().invoke(app, ["status", str(run_dir)]).output
 
 
 @pytest.mark.chaos

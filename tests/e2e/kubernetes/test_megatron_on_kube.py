@@ -6,10 +6,12 @@ etcd, and a third node for a pod that has to move.
 
 import re
 import shlex
+from html import unescape
 from pathlib import Path
 
 import pytest
 
+from everstep.trainer.views.report import report
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.release import FIRST_VALUES, WAIT_SECONDS, Release
 from tests.e2e.monitoring.panels import check_panels
@@ -111,13 +113,19 @@ def test_the_failure_is_in_the_controllers_logs_and_in_an_event(job):
     job.wait_until(lambda: {"Failure", "Planned", "Training"} <= {*job.run(ask).split()})
 
 
-def test_the_panels_agree_with_the_status(job, tmp_path):
+def test_panels_metrics_log_and_report_agree_with_the_status(job, tmp_path):
     targets = [
         f"{container.address}:{container.spec['ports'][0]['containerPort']}"
         for container in job.kubelet.containers(("run1-controller", "run1-agent"))
     ]
     with scraping(tmp_path, targets) as prometheus:
         assert check_panels(prometheus, job.printed_status, WAIT_SECONDS)["Step"] > 0
+        incident = job.printed_status()["incidents"][-1]
+        labels = f'host="{incident["host"]}", line="{incident["line"]}"'
+        job.wait_until(lambda: prometheus.query(f"everstep_incident_timestamp_seconds{{{labels}}}"))
+    assert "continued at reduced TP. Training resumed after" in incident["line"]
+    assert incident["line"] in job.kubelet.logs("run1-controller")
+    assert incident["line"] in unescape(report(job.run_dir))
 
 
 @pytest.mark.chaos

@@ -16,8 +16,7 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
-from everstep.elastic.metrics.job_metrics import JobMetrics
-from everstep.elastic.run_files.run_reader import RunReader
+from everstep.elastic.run_files.time_breakdown import RECOVERING
 from everstep.health.formatting import duration
 from everstep.trainer.cli.main import app
 from everstep.trainer.weights.megatron_model import hf_config_of, saved_settings
@@ -117,28 +116,25 @@ def test_status_report_and_summary_fit_the_loop(job):
     )
 
 
-def test_console_status_report_and_metrics_tell_the_failure_alike(job):
+def test_console_status_and_report_tell_the_failure_alike(job):
     run, (failure,) = job.folder / "run", job.entries("failure")
-    metrics = JobMetrics("1")
-    for entry in RunReader(run).read():
-        metrics.add(entry)
-    samples = [sample for family in metrics.collect(0.0) for sample in family.samples]
-    (labels,) = (it.labels for it in samples if it.name == "everstep_incident_timestamp_seconds")
-    paused = sum(it.value for it in samples if it.name == "everstep_recovery_seconds_sum")
+    (incident,) = json.loads(everstep("status", run, "--json").output)["incidents"]
+    paused = sum(job.run.summary["ledger"][state] for state in RECOVERING)
+    assert incident["seconds"] == pytest.approx(paused, abs=0.01)
     # Megatron's own log says how many iterations ran twice.
     repeated = len(re.findall(r"\] iteration +\d+/", job.run.output)) - len(ITERATIONS)
     for fact in (
         time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(failure["fault_at"])),
         f"host {socket.gethostname()}, {failure['gpu']}, iteration 4: node1/0 failed",
         "SIGKILL. The job moved the work to spare GPUs",
-        f"resumed after {duration(paused)}, and repeated {repeated} iteration",
+        f"resumed after {duration(incident['seconds'])}, and repeated {repeated} iteration",
     ):
-        assert fact in labels["line"]
+        assert fact in incident["line"]
     everstep("report", run, "--output", run / "report.html")
     page, _, settings = unescape((run / "report.html").read_text()).partition("<h2>Configuration")
     console = "\n".join(re.findall(r"^\[pretrain.*", job.run.output, re.MULTILINE))
     for view in console, " ".join(everstep("status", run).output.split()), page:
-        assert labels["line"] in view
+        assert incident["line"] in view
         assert not re.search(r"(?i)\bstep \d|generation|slot|reshard", re.sub("<.*?>", " ", view))
     assert "Megatron averages its next logged losses" in console
     assert "measured no save" not in page
