@@ -40,7 +40,14 @@ Tokenizer = Annotated[
 
 
 def export(
-    run_dir: Where,
+    run_dir: Annotated[
+        str,
+        typer.Argument(
+            metavar="SOURCE",
+            help="Megatron's --save directory, a run directory, the path or URL of a checkpoint, "
+            "or `hf:` followed by a Hugging Face model's name or directory.",
+        ),
+    ],
     out: Annotated[Path, typer.Argument(help="The output directory to create.")],
     to: Annotated[
         Format,
@@ -52,7 +59,10 @@ def export(
     step: Step = None,
     dtype: Annotated[
         Precision | None,
-        typer.Option(help="The dtype of the exported weights. The default is the training dtype."),
+        typer.Option(
+            help="The dtype of the exported weights. The default is the training dtype, or "
+            "that of an `hf:` model."
+        ),
     ] = None,
     tokenizer: Tokenizer = None,
     optimizer: Annotated[
@@ -71,7 +81,11 @@ def export(
         ),
     ] = None,
 ) -> None:
-    """Export a checkpoint to Hugging Face, Megatron or PEFT format.
+    """Convert weights between Megatron and Hugging Face, or export PEFT adapters.
+
+    To start a job from a Hugging Face model, run `everstep checkpoint export hf:NAME OUT --to
+    torch_dist`, and give pretrain_gpt.py the flags in OUT/megatron_flags.txt. To export what it has
+    trained, run `everstep checkpoint export SAVE OUT --to hf`.
 
     The output directory appears only when it is complete. The export holds two shards in host
     memory, each of 128 MiB or of one larger tensor. All experts of a layer count as one tensor.

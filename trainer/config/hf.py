@@ -111,6 +111,18 @@ def settings_of(config: Mapping[str, Any], layers: int | None, length: int) -> d
     return ours
 
 
+def positions_of(config: Mapping[str, Any]) -> int:
+    """Return the longest sequence for which megatron-core computes the model of a config.json.
+
+    Returns 0 if the config.json has no max_position_embeddings.
+    """
+    keys = Keys(text_model(config))
+    if not isinstance(positions := keys.get("max_position_embeddings"), int):
+        return 0
+    is_chunked = keys.get("model_type") == "llama4_text"
+    return int(min(positions, one_chunk(keys))) if is_chunked else positions
+
+
 def too_long(config: Mapping[str, Any], length: int, accepted: float) -> str | None:
     """Return why a later training stage cannot have sequences of `length`, or None if it can.
 

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice, takewhile
@@ -19,6 +18,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from everstep.elastic.checkpoint.manifest import StateKind
+from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.families.table import FAMILIES
@@ -28,11 +28,11 @@ from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.adapters import Adapters
 from everstep.trainer.weights.bridge import saved_by_bridge, write_bridges_checkpoint
-from everstep.trainer.weights.find_checkpoint import FoundCheckpoint, find_checkpoint
+from everstep.trainer.weights.find_checkpoint import FoundCheckpoint, find_checkpoint, hf_model
 from everstep.trainer.weights.hf_export import write_hf
 from everstep.trainer.weights.hf_tokenizer import GENERIC_CLASS, HfTokenizer
-from everstep.trainer.weights.sources import Saved
-from everstep.trainer.weights.torch_dist import write_torch_dist
+from everstep.trainer.weights.pretrained import check_fits_flags, open_pretrained, write_start
+from everstep.trainer.weights.torch_dist import FLAGS, TOKENIZER, write_torch_dist
 from everstep.trainer.weights.trained import Weights, open_weights
 from everstep.trainer.weights.trained_tokens import Tokens, tokens_of
 
@@ -51,8 +51,15 @@ def export(
     """Export the checkpoint that `find_checkpoint` selects into the new directory `out`.
 
     Megatron Bridge exports a checkpoint that it saved if `base` is given, or if everstep has no
-    built-in support for the architecture.
+    built-in support for the architecture. `where` may also be ``hf:`` and a Hugging Face model.
     """
+    if (name := hf_model(where)) and to == "torch_dist":
+        if optimizer or step is not None:
+            raise ModelRefused(
+                f"{name} has neither optimizer state nor steps. Remove --optimizer and --step."
+            )
+        _export_pretrained(name, out, dtype, tokenizer)
+        return
     if optimizer and to == "hf":
         raise ModelRefused(
             "Hugging Face's format has no optimizer state. Remove --optimizer, or use --to "
@@ -80,17 +87,12 @@ def export(
     )
     precision = getattr(torch, dtype or config.train.dtype)
     element_bytes = precision.itemsize + optimizer * len(StateKind) * source.dtype.itemsize
-    with (
-        _whole_or_absent(out, sum(prod(spec.shape) for spec in specs) * element_bytes) as folder,
-        Progress(console=Console(stderr=True), transient=True) as progress,
-    ):
-        advanced = partial(progress.advance, progress.add_task("writing", total=len(specs)))
+    with _writing(out, specs, element_bytes) as (folder, advanced):
         if tokens is not None:
             model = config.model if config.model.provider == BRIDGE_MODEL else model_of(named)
             write_hf(source, specs, model, named | tokens.ids, precision, folder, advanced)
             _write_tokens(tokens, named["model_type"], folder)
         else:
-            assert isinstance(source, Saved)
             write_torch_dist(
                 source, specs, config, precision, folder, advanced, optimizer=optimizer
             )
@@ -160,6 +162,25 @@ def sample(
         print(tokenizer.decode(text))
 
 
+def _export_pretrained(name: str, out: Path, dtype: str | None, tokenizer: str | None) -> None:
+    """Write a Hugging Face model as a checkpoint, a tokenizer and flags for pretrain_gpt.py."""
+    _check_new(out)
+    check_fits_flags(out)
+    weights = open_pretrained(name)
+    config, dtype = weights.config, dtype or weights.config.train.dtype
+    tokens = tokens_of(config, weights.arguments, config.model.vocab_size, tokenizer)
+    precision = getattr(torch, dtype)
+    with _writing(out, weights.specs, precision.itemsize) as (folder, advanced):
+        write_torch_dist(weights.source, weights.specs, config, precision, folder, advanced)
+        if tokens.tokenizer:
+            (folder / TOKENIZER).mkdir()
+            tokens.write(folder / TOKENIZER)
+        write_start(weights.hf, dtype, folder, out)
+    print(f"Wrote {out} in {dtype}, {'with its' if tokens.tokenizer else 'without a'} tokenizer.")
+    if (out / FLAGS).exists():
+        print(f"To train from it, put $(cat {out / FLAGS}) before your flags for pretrain_gpt.py.")
+
+
 def _whole_model(where: str | Path, step: int | None) -> FoundCheckpoint:
     place = find_checkpoint(where, step)
     if place.is_megatrons and Adapters.of(Path(place.folder)):
@@ -182,10 +203,9 @@ def _unless_for_bridge(place: FoundCheckpoint, to: str, base: str | None) -> Wei
 
 
 def _write_tokens(tokens: Tokens, family: str, out: Path) -> None:
-    (out / "generation_config.json").write_text(json.dumps(tokens.generation, indent=2))
+    tokens.write(out)
     if tokens.tokenizer is None:
         return
-    tokens.tokenizer.write(out)
     own = str(tokens.tokenizer.settings.get("tokenizer_class"))
     forced = FAMILIES[family].forced_tokenizer if family in FAMILIES else None
     if forced and not own.startswith(forced):
@@ -209,6 +229,18 @@ def _opened(tokenizer: HfTokenizer | None) -> Tokenizer:
 def _check_new(out: Path) -> None:
     if out.exists():
         raise ModelRefused(f"{out} already exists. Remove it, or choose another directory.")
+
+
+@contextmanager
+def _writing(
+    out: Path, specs: Sequence[TensorSpec], element_bytes: int
+) -> Iterator[tuple[Path, Callable[[], None]]]:
+    """Yield the directory that becomes `out`, and a function to call after each tensor."""
+    with (
+        _whole_or_absent(out, sum(prod(spec.shape) for spec in specs) * element_bytes) as folder,
+        Progress(console=Console(stderr=True), transient=True) as progress,
+    ):
+        yield folder, partial(progress.advance, progress.add_task("writing", total=len(specs)))
 
 
 @contextmanager

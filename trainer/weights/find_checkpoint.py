@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +37,12 @@ class FoundCheckpoint:
     run: Path | None = None
 
 
+def hf_model(where: str | Path) -> str | None:
+    """Return the Hugging Face model that `where` names as ``hf:NAME``, if it does."""
+    found = re.fullmatch("hf:(?!//)(.+)", str(where))
+    return found[1] if found else None
+
+
 def find_checkpoint(where: str | Path, step: int | None = None) -> FoundCheckpoint:
     """Find the checkpoint of `step`, or the latest checkpoint. Raises ValueError or OSError.
 
@@ -45,6 +52,8 @@ def find_checkpoint(where: str | Path, step: int | None = None) -> FoundCheckpoi
     where = str(where).rstrip("/") or "/"
     if "://" in where:
         return FoundCheckpoint(_of_step(where, (), step))
+    if hf_model(where):
+        raise _not_a_checkpoint(where)
     if not (path := Path(where).expanduser().resolve()).is_dir():
         raise ModelRefused(
             f"{where} is not a directory. Give a run directory or a checkpoint directory."
@@ -86,6 +95,8 @@ def _of_step(location: str, ignored: tuple[str, ...], step: int | None) -> str:
             step is None and found.manifest.id.folder not in ignored
         ):
             return found.folder
+    if not kept and Path(location, "config.json").exists():
+        raise _not_a_checkpoint(location)
     if step is None or not kept:
         raise ModelRefused(
             f"{location} has no checkpoint. Give the directory of a run that saved one."
@@ -117,6 +128,13 @@ def _iteration(path: Path, step: int | None) -> Path:
             "Megatron with --ckpt-format torch_dist."
         )
     return stored.folder
+
+
+def _not_a_checkpoint(model: str) -> ModelRefused:
+    return ModelRefused(
+        f"{model} is a Hugging Face model, not a checkpoint. To make one of it, run `everstep "
+        f"checkpoint export hf:{model.removeprefix('hf:')} OUT --to torch_dist`."
+    )
 
 
 def _not_kept(location: str, unit: str, step: int, kept: Iterable[int]) -> ModelRefused:

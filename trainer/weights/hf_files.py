@@ -60,6 +60,11 @@ def download_initial(config: RunConfig) -> None:
         raise ModelRefused(f"checkpoint.initial: {error}") from None
 
 
+def read_config(name: str) -> dict[str, Any]:
+    """Read a model's config.json, without downloading its weights. Raises ModelRefused."""
+    return _object(_config_file(name), MOST_HF_CONFIG_BYTES)
+
+
 class HfFiles:
     """The files of the Hugging Face checkpoint `name`, for a model with `layers` layers.
 
@@ -69,8 +74,7 @@ class HfFiles:
 
     def __init__(self, name: str, layers: int | None) -> None:
         self._name, self._layers, self.unread = name, layers, dict[str, str]()
-        file = self._found("config.json", main_file(name, "config.json"))
-        self.version, self.config = file.parent.name, _object(file, MOST_HF_CONFIG_BYTES)
+        self.version, self.config = _config_file(name).parent.name, read_config(name)
         text = text_model(self.config)
         # DeepSeek and GLM store multi-token prediction as layers after the last one.
         predicts = text.get("num_nextn_predict_layers") or text.get("num_mtp_layers")
@@ -81,7 +85,7 @@ class HfFiles:
     def paths(self) -> Iterator[Path]:
         """Yield the local path of each needed weights file, downloading it if necessary."""
         for shard in self.shards:
-            yield self._single or self._found(shard, model_file(self._name, shard))
+            yield self._single or _found(self._name, shard, model_file(self._name, shard))
 
     def needed_as(self, key: str) -> str | None:
         """Return a checkpoint tensor's name within the text model, or None if it is not needed.
@@ -99,18 +103,23 @@ class HfFiles:
         return None if key in self.unread else name
 
     def _indexed(self) -> list[str]:
-        index = self._found(f"{SINGLE} and {INDEX}", model_file(self._name, INDEX))
+        index = _found(self._name, f"{SINGLE} and {INDEX}", model_file(self._name, INDEX))
         files = _object(index, MOST_INDEX_BYTES).get("weight_map")
         if not isinstance(files, dict) or not all(isinstance(f, str) for f in files.values()):
             raise ModelRefused(f"{index} has no valid weight_map. Download it again.")
         return sorted({file for key, file in files.items() if self.needed_as(key)})
 
-    def _found(self, name: str, path: Path | None) -> Path:
-        if path is None:
-            raise ModelRefused(
-                f"{self._name} lacks {name}. Download the model again, in safetensors format."
-            )
-        return path
+
+def _config_file(model: str) -> Path:
+    return _found(model, "config.json", main_file(model, "config.json"))
+
+
+def _found(model: str, name: str, path: Path | None) -> Path:
+    if path is None:
+        raise ModelRefused(
+            f"{model} lacks {name}. Download the model again, in safetensors format."
+        )
+    return path
 
 
 def _object(path: Path, most_bytes: int) -> dict[str, Any]:

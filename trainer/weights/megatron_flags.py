@@ -35,6 +35,10 @@ _LATENT_DEFAULTS: Final = {"q_lora_rank": 512, "kv_lora_rank": 512, "rotary_scal
 """everstep's defaults for the fields whose Megatron flags have different defaults."""
 _BUILT_IN: Final = {"beta_fast": 32, "beta_slow": 1, "rope_scaling_band": [1, 4, 8192]}
 """The fields that have no Megatron flag, with the values that Megatron hard-codes."""
+_RECENT: Final = {"rope_scaling_factor": 8, "original_max_position_embeddings": 4096}
+"""The fields that pretrain_gpt.py can set since Megatron-LM 0.21, with their values until then."""
+_WHOLE_NUMBERS: Final = ("rotary_base", "seq_len_interpolation_factor")
+"""The fields whose flags accept no decimal point."""
 WITHOUT_FLAG: Final = (
     *("attn_logit_softcapping", "embedding_multiplier", "final_logit_softcapping"),
     *("moe_router_group_scores", "post_layernorm", "qk_l2_norm", "softmax_scale"),
@@ -51,6 +55,8 @@ class Flags(NamedTuple):
 
     lines: list[str]
     lacking: list[str]
+    recent: list[str]
+    """The lines that take effect only in Megatron-LM 0.21 and newer."""
 
 
 def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
@@ -80,6 +86,11 @@ def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
     if left.get("multi_latent_attention") and left["qk_layernorm"] and not left["q_lora_rank"]:
         # From megatron-core 0.21 on, --qk-layernorm then adds a norm before the queries.
         lacking.append("a norm of the latent keys and values without q_lora_rank")
+    for name in filter(left.get, _WHOLE_NUMBERS):
+        if left[name] % 1:
+            lacking.append(f"{name} {left[name]}")
+        left[name] = int(left[name])
+    left = {name: value for name, value in left.items() if (name, value) not in _RECENT.items()}
     activation = left.pop("activation_func"), left.pop("gated_linear_unit")
     if not (first := _ACTIVATIONS.get(activation)):
         lacking.append(f"{'gated ' * activation[1]}{activation[0]}")
@@ -90,7 +101,8 @@ def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
     if left.get("rope_type") == "rope":
         # With latent attention, Megatron has this fusion only for YaRN.
         lines.append("--no-rope-fusion")
-    return Flags(sorted(filter(None, lines)), lacking)
+    recent = [flag for name in _RECENT if (flag := _flag(name, left.get(name)))]
+    return Flags(sorted(filter(None, lines)), lacking, recent)
 
 
 def _flag(name: str, value: Any) -> str | None:

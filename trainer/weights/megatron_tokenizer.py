@@ -46,6 +46,11 @@ def of_command_line(words: Sequence[str]) -> dict[str, Any]:
     return vars(parser.parse_known_args(words)[0])
 
 
+def of_hf_tokenizer(name: str) -> Arguments:
+    """Return the arguments that name a Hugging Face tokenizer."""
+    return {"tokenizer_type": "HuggingFaceTokenizer", "tokenizer_model": name}
+
+
 def data_prefixes(arguments: Arguments) -> list[str]:
     """Return the items of Megatron's training data arguments: path prefixes and blend weights."""
     lists = (words for name in _DATA if isinstance(words := arguments.get(name), list))

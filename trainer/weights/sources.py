@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from math import prod
 from pathlib import Path
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -21,6 +23,8 @@ from everstep.trainer.model.own_loop.resume_invariants import UNPADDED
 from everstep.trainer.weights import hf_files
 from everstep.trainer.weights.hf_names import Cut, hf_cuts
 from everstep.trainer.weights.own_loop.chunk_file import read_chunk, read_index
+
+_DTYPES: Final = {"BF16": "bfloat16", "F16": "float16", "F32": "float32", "F64": "float64"}
 
 
 class WeightSource:
@@ -136,6 +140,7 @@ class HuggingFace(WeightSource):
         self._family = str(text_model(self.config).get("model_type"))
         _check_family(name, self._family, model)
         self.shapes, self._places, self.unread = {}, dict[str, tuple[Path, str]](), files.unread
+        self._elements = Counter[str]()
         for path in files.paths():
             try:
                 file = safe_open(path, "pt")
@@ -147,7 +152,7 @@ class HuggingFace(WeightSource):
                 if key.endswith("inv_freq") or (own := files.needed_as(key)) is None:
                     continue
                 stored = file.get_slice(key)
-                if (dtype := stored.get_dtype()) not in ("BF16", "F16", "F32", "F64"):
+                if (dtype := stored.get_dtype()) not in _DTYPES:
                     raise ModelRefused(
                         f"{key} is quantized ({dtype}). Use a bfloat16 copy of the model."
                     )
@@ -155,6 +160,12 @@ class HuggingFace(WeightSource):
                     files.unread[key] = "the model's output layer is tied to its embedding"
                 else:
                     self.shapes[own], self._places[own] = tuple(stored.get_shape()), (path, key)
+                    self._elements[_DTYPES[dtype]] += prod(self.shapes[own])
+
+    @property
+    def usual_dtype(self) -> str:
+        """The dtype of most of the weights, which config.json often misstates."""
+        return max(_DTYPES.values(), key=self._elements.__getitem__)
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
         """Map each Hugging Face tensor that a model tensor is made of to its slice of `whole`."""

@@ -22,6 +22,7 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.ntp.layout.atoms import EXPERT, VOCAB_ROW, TensorSpec, Update
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.definition import OWN_OPTIONS
+from everstep.trainer.config.hf import positions_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.model.torch_records import read_records
@@ -30,6 +31,10 @@ from everstep.trainer.weights.megatron_flags import WITHOUT_FLAG, Flags, flags_o
 from everstep.trainer.weights.sources import Saved, WeightSource
 
 FLAGS: Final = "megatron_flags.txt"
+RELEASE: Final = "release"
+TOKENIZER: Final = "tokenizer"
+HF_CONFIG: Final = "hf_config.json"
+"""The file in RELEASE with the config.json of the Hugging Face model that it was made of."""
 _LAYERS: Final = "decoder.layers."
 _FUSED_NORMS: Final = {
     "input_layernorm.": "self_attention.linear_qkv.layer_norm_",
@@ -142,7 +147,7 @@ class Megatron(WeightSource):
 
 
 def write_torch_dist(
-    source: Saved,
+    source: WeightSource,
     specs: Sequence[TensorSpec],
     config: RunConfig,
     dtype: torch.dtype,
@@ -160,16 +165,19 @@ def write_torch_dist(
             f"The model cannot be exported for Megatron-LM, because {why}. Use --to hf, or read "
             "the run's checkpoint with torch.distributed.checkpoint."
         )
-    (folder := out / "release").mkdir()
+    (folder := out / RELEASE).mkdir()
     fields, writer = _fields(config), _Writer(folder / "__0_0.distcp")
     names = {spec.name for spec in specs}
     for spec in specs:
         if spec.update is not Update.EXPERT_SHARES:
-            cut = as_megatron(spec, source.whole(spec, dtype))
+            # Megatron keeps the router's expert bias in float32, whatever the model's dtype is.
+            own = torch.promote_types(dtype, torch.float32) if spec.counts_tokens else dtype
+            cut = as_megatron(spec, source.whole(spec, own))
             keys, at, among = _stacked(megatron_names(cut.name, names), fields)
             shape = cut.shape
             writer.tensor(keys, at, among, cut.view.view(shape))
             if optimizer and not spec.counts_tokens:
+                assert isinstance(source, Saved)
                 for kind, word in _OF_OPTIMIZER.items():
                     state = source.whole(spec, source.dtype, kind).view(shape)
                     writer.tensor([f"optimizer.state.{word}.{k}" for k in keys], at, among, state)
@@ -183,11 +191,11 @@ def write_torch_dist(
     backends = {"sharded_backend": "torch_dist", "common_backend": "torch"}
     versions = {f"{name}_version": 1 for name in backends}
     (folder / "metadata.json").write_text(json.dumps(backends | versions))
-    (out / TRACKER).write_text("release")
+    (out / TRACKER).write_text(RELEASE)
     if not config.model.provider:
         # Megatron's softmax covers all rows that it loads, and the flags tell it how many to load.
         rows = {"vocab_size": config.softmax_rows}
-        _write_flags(flags_of(fields | rows, config.train.seq_length), out)
+        _write_flags(flags_of(fields | rows, _positions(config, specs)), out)
 
 
 def why_not_megatron(config: RunConfig, specs: Sequence[TensorSpec]) -> str | None:
@@ -244,16 +252,28 @@ def _fields(config: RunConfig) -> dict[str, Any]:
     return fields
 
 
+def _positions(config: RunConfig, specs: Sequence[TensorSpec]) -> int:
+    """Return the model's context length, which may exceed that of the job's sequences."""
+    if any("position_embeddings" in spec.name for spec in specs):
+        return config.train.seq_length
+    return max(config.train.seq_length, positions_of(json.loads(config.model.hf_config or "{}")))
+
+
 def _write_flags(flags: Flags, out: Path) -> None:
     if flags.lacking:
         said = (
             f"WARNING: Megatron-LM has no flags for {', '.join(flags.lacking)}, so its "
             "pretrain_gpt.py would compute a different model from these weights. Build the model "
-            "in your own script, or export with --to hf."
+            "in your own script, or train it with Megatron Bridge."
         )
     else:
         (out / FLAGS).write_text("".join(f"{line}\n" for line in flags.lines))
         said = f"The export's {FLAGS} has the flags with which Megatron-LM builds this model."
+        if flags.recent:
+            said += (
+                "\nWARNING: Use Megatron-LM 0.21 or newer. An older pretrain_gpt.py computes a "
+                f"different model, because it ignores or lacks {' and '.join(flags.recent)}."
+            )
     print(said, file=sys.stderr)
 
 

@@ -20,7 +20,7 @@ from everstep.ntp.layout.atoms import TensorSpec
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.file import load
-from everstep.trainer.config.hf import model_of
+from everstep.trainer.config.hf import model_of, positions_of
 from everstep.trainer.config.model import SIZES, ModelConfig
 from everstep.trainer.config.own_loop.changes import with_staged
 from everstep.trainer.config.run import DataConfig, RunConfig, TrainConfig
@@ -32,14 +32,17 @@ from everstep.trainer.model.own_loop.stage_record import of_checkpoint, stage_of
 from everstep.trainer.weights.bridge import bridged_config
 from everstep.trainer.weights.find_checkpoint import CONFIG, FoundCheckpoint
 from everstep.trainer.weights.hf_config import hf_config
+from everstep.trainer.weights.hf_tokenizer import read_object
 from everstep.trainer.weights.megatron_model import hf_config_of, read_run_config, saved_settings
-from everstep.trainer.weights.megatron_tokenizer import Arguments, of_command_line
+from everstep.trainer.weights.megatron_tokenizer import Arguments, of_command_line, of_hf_tokenizer
 from everstep.trainer.weights.sources import Saved, WeightSource
-from everstep.trainer.weights.torch_dist import Megatron
+from everstep.trainer.weights.torch_dist import HF_CONFIG, TOKENIZER, Megatron
 
 _OF_TENSORS: Final = re.compile("mtp_num_layers|columns_per_atom|moe_.*(aux_loss|balancing).*")
 """A pattern for the configuration fields that affect a checkpoint's tensors, but that no
 config.json has."""
+_USUAL_POSITIONS: Final = 2048
+"""The context length that transformers assumes for a Llama whose config.json has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +66,8 @@ def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
     """
     print(f"Reading {place.folder}", file=sys.stderr)
     if place.is_megatrons:
-        return _of_megatron(Path(place.folder))
+        folder = Path(place.folder)
+        return _of_pretrained(folder) if (folder / HF_CONFIG).exists() else _of_megatron(folder)
     manifest = read_manifest(place.folder)
     if absent := len(manifest.shard_names()) - len(manifest.present_shards):
         raise ModelRefused(
@@ -88,7 +92,7 @@ def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
     elif as_hf:
         fields = config.model.as_megatron() | config.model.megatron
         named = _hf_config(fields, config, arguments, manifest, has_run=True)
-    return Weights(source, _fitting(config, source, place.folder), config, arguments, named)
+    return Weights(source, fitting(config, source, place.folder), config, arguments, named)
 
 
 def _job_of(place: FoundCheckpoint, manifest: Manifest) -> RunConfig | None:
@@ -219,20 +223,42 @@ def _of_megatron(folder: Path) -> Weights:
     rows = source.shapes.get("embedding.word_embeddings.weight", (1,))[0]
     named = hf_config_of(settings, rows)
     dtype = "bfloat16" if settings.get("bf16") else "float16" if settings.get("fp16") else "float32"
-    train: dict[str, Any] = {"seq_length": named["max_position_embeddings"], "dtype": dtype}
-    config = RunConfig.model_construct(
-        model=model_of(named),
+    config = job_of_hf(named, dtype)
+    # Bridge has no arguments, and the vocab_size in the model's section may be padded.
+    section = read_run_config(folder / "run_config.yaml").get("tokenizer") or {}
+    arguments = settings | {name: value for name, value in section.items() if value is not None}
+    return Weights(source, fitting(config, source, str(folder)), config, arguments, named)
+
+
+def _of_pretrained(folder: Path) -> Weights:
+    """Open a checkpoint that was made of a Hugging Face model, and so has no arguments."""
+    before, source = read_object(folder / HF_CONFIG), Megatron(folder)
+    config = job_of_hf(before, before["dtype"])
+    fields = config.model.as_megatron() | config.model.megatron
+    named = hf_config(
+        fields | {"vocab_size": config.model.vocab_size}, config.train.seq_length, before
+    )
+    tokenizer = folder.with_name(TOKENIZER)
+    arguments = of_hf_tokenizer(str(tokenizer)) if tokenizer.exists() else {}
+    return Weights(source, fitting(config, source, str(folder)), config, arguments, named)
+
+
+def job_of_hf(named: Mapping[str, Any], dtype: str) -> RunConfig:
+    """Build a minimal job configuration around the model of a config.json."""
+    model = model_of(named)
+    # The weights of multi-token prediction are neither imported nor exported.
+    model.megatron.pop("mtp_num_layers", None)
+    train: dict[str, Any] = {"seq_length": positions_of(named) or _USUAL_POSITIONS, "dtype": dtype}
+    return RunConfig.model_construct(
+        model=model,
         data=DataConfig(kind="script"),
         train=TrainConfig.model_construct(**train),
         parallel=ParallelConfig(),
     )
-    # Bridge has no arguments, and the vocab_size in the model's section may be padded.
-    section = read_run_config(folder / "run_config.yaml").get("tokenizer") or {}
-    arguments = settings | {name: value for name, value in section.items() if value is not None}
-    return Weights(source, _fitting(config, source, str(folder)), config, arguments, named)
 
 
-def _fitting(config: RunConfig, source: WeightSource, folder: str) -> Sequence[TensorSpec]:
+def fitting(config: RunConfig, source: WeightSource, folder: str) -> Sequence[TensorSpec]:
+    """Return the tensors of a job's model. Raises ModelRefused unless `source` has just these."""
     specs = model_metadata(config).tensors
     for name, how in source.validation_errors(specs):
         raise ModelRefused(

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import dropwhile, takewhile
+from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.config.paths import located
@@ -54,6 +55,12 @@ class Tokens:
     def ends(self) -> list[int]:
         """The ids at which generation stops."""
         return _listed(self.generation.get(EOS))
+
+    def write(self, out: Path) -> None:
+        """Write generation_config.json and the tokenizer's files into the directory `out`."""
+        (out / "generation_config.json").write_text(json.dumps(self.generation, indent=2))
+        if self.tokenizer is not None:
+            self.tokenizer.write(out)
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +202,7 @@ def _found(
         if tokenizer:
             problems.append(f"{tokenizer.name} has different tokens than the data was built with.")
     if problems:
-        _warn(f"The run's tokenizer cannot be used, so give it with --tokenizer. {problems[0]}")
+        _warn(f"The model's tokenizer cannot be used, so give it with --tokenizer. {problems[0]}")
     return None
 
 
