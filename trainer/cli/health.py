@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from everstep.elastic.config.limits import LimitExceeded
 from everstep.trainer.cli.options import AsJson, refuse
 from everstep.trainer.views.console import console
 
@@ -62,8 +63,10 @@ def check(
     """Run matmul, memory and communication tests on the GPUs of this host.
 
     Run this command while no job uses the GPUs. It tests matmuls with known results, 32 MiB of each
-    GPU's memory (512 MiB with `--long`), and copies and all-reduces between GPUs. Without GPUs, it
-    tests the CPU.
+    GPU's memory (512 MiB with `--long`), and copies and all-reduces between GPUs.
+
+    The check fails if the host has NVIDIA GPUs and torch sees none of them. On a host without any,
+    or with an empty CUDA_VISIBLE_DEVICES, it warns and tests only the CPU.
 
     With `--long`, a GPU counts as slow if it takes 1.5 times as long as the other GPUs or as in its
     earlier checks, which are kept in ~/.cache/everstep/speeds.json.
@@ -77,6 +80,7 @@ def check(
     from everstep.trainer.config.file import ConfigError
     from everstep.trainer.config.short_job import load_as_written
     from everstep.trainer.operations.node_checks import (
+        check_absent_gpus,
         check_node,
         check_store,
         compare_speeds,
@@ -98,6 +102,8 @@ def check(
             refuse(str(error))
     for finding in check_node("long" if long else "quick"):
         add(finding)
+    if no_gpu := check_absent_gpus(found):
+        add(no_gpu)
     if diagnostics is not None:
         add(diagnose(diagnostics))
     if long:
@@ -112,6 +118,8 @@ def check(
         for finding in found:
             table.add_row(finding.check, finding.device, finding.outcome, finding.detail)
         console().print(table)
+    if no_gpu:
+        typer.echo(f"WARNING: No GPU was tested, only the CPU: {no_gpu.detail}.", err=True)
     raise typer.Exit(code)
 
 
@@ -164,3 +172,5 @@ def _read_bad_nodes(file: Path | None) -> tuple[Path, dict[str, list[NodeRecord]
         return path, read_bad_nodes(path, time.time(), partial(typer.echo, err=True))  # noqa: TID251
     except OSError as error:
         refuse(f"{path} cannot be read: {error.strerror}.")
+    except LimitExceeded as error:
+        refuse(str(error))

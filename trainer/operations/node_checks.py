@@ -34,6 +34,8 @@ KILLED_SECONDS = 5.0
 STORE_SECONDS = 30.0
 DIAGNOSTICS = "NVIDIA diagnostics (dcgmi)"
 KEPT_SPEEDS = 5
+PCI_DEVICES = Path("/sys/bus/pci/devices")
+_NVIDIA, _DISPLAY_CONTROLLER = "0x10de", "0x03"
 EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.HEALTHY: 0}
 """The exit code for the worst outcome. The code is 3 if nothing could be tested."""
 
@@ -60,6 +62,23 @@ def check_node(level: str) -> Iterator[Finding]:
                 process.wait(KILLED_SECONDS)
             assert process.stdout is not None
             process.stdout.close()
+
+
+def check_absent_gpus(findings: Sequence[Finding]) -> Finding | None:
+    """If `check_node` fell back to the CPU, return whether that is a fault of this host."""
+    if all(finding.device != "cpu" for finding in findings):
+        return None
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return _finding("GPUs", Outcome.NOT_TESTED, "CUDA_VISIBLE_DEVICES hides all GPUs")
+    # Unlike NVML and /proc, the bus lists a GPU whose driver did not load.
+    if not (count := sum(map(_is_gpu, PCI_DEVICES.glob("*")))):
+        return _finding("GPUs", Outcome.NOT_TESTED, "this host has no NVIDIA GPU")
+    return _finding(
+        "GPUs",
+        Outcome.WRONG,
+        f"torch sees no GPU, but the PCI bus has {count}. Check that nvidia-smi works here and "
+        "that torch is a CUDA build, or set CUDA_VISIBLE_DEVICES= to test only the CPU",
+    )
 
 
 def compare_speeds(findings: Sequence[Finding]) -> list[Finding]:
@@ -103,6 +122,14 @@ def exit_code(findings: Sequence[Finding]) -> int:
     """Return 0 if all is healthy, 1 if a device is slow, 2 if a test failed, and 3 if none ran."""
     outcomes = {finding.outcome for finding in findings}
     return next((code for outcome, code in EXIT_CODES.items() if outcome in outcomes), 3)
+
+
+def _is_gpu(device: Path) -> bool:
+    try:
+        vendor, kind = ((device / name).read_text() for name in ("vendor", "class"))
+    except OSError:
+        return False
+    return vendor.startswith(_NVIDIA) and kind.startswith(_DISPLAY_CONTROLLER)
 
 
 def _read(

@@ -35,7 +35,8 @@ def stand_in(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> No
     monkeypatch.setattr(sys, "executable", str(python))
 
 
-def test_a_host_without_accelerators_is_well() -> None:
+def test_without_gpus_the_cpu_is_tested(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     code, found = run()
     assert code == found["exit_code"] == 0
     outcomes = {each["check"]: each["outcome"] for each in found["findings"]}  # type: ignore[attr-defined]
@@ -45,7 +46,48 @@ def test_a_host_without_accelerators_is_well() -> None:
         "memory": "well",
         "copies between devices": "not tested",
         "sum over all devices": "not tested",
+        "GPUs": "not tested",
     }
+
+
+H100, NVSWITCH, CONSOLE = ("0x10de", "0x030200"), ("0x10de", "0x068000"), ("0x1a03", "0x030000")
+
+
+@pytest.mark.parametrize(
+    ("bus", "visible", "tested", "code", "warning"),
+    [
+        (
+            [H100, H100, NVSWITCH, CONSOLE],
+            None,
+            "cpu",
+            2,
+            "torch sees no GPU, but the PCI bus has 2",
+        ),
+        ([H100], "7", "cpu", 2, "torch sees no GPU"),
+        ([H100], "", "cpu", 0, "CUDA_VISIBLE_DEVICES hides all GPUs"),
+        ([CONSOLE], None, "cpu", 0, "this host has no NVIDIA GPU"),
+        ([H100], None, "cuda:0", 0, ""),
+    ],
+)
+def test_a_check_that_sees_no_gpu_warns_and_fails_if_the_host_has_one(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    bus: list[tuple[str, str]],
+    visible: str | None,
+    tested: str,
+    code: int,
+    warning: str,
+) -> None:
+    for number, (vendor, kind) in enumerate(bus):
+        (device := tmp_path / f"pci/0000:0{number}:00.0").mkdir(parents=True)
+        (device / "vendor").write_text(f"{vendor}\n")
+        (device / "class").write_text(f"{kind}\n")
+    monkeypatch.setattr(node_checks, "PCI_DEVICES", tmp_path / "pci")
+    passed = {"check": "memory", "device": tested, "outcome": "well", "detail": ""}
+    stand_in(tmp_path, monkeypatch, f"echo '{json.dumps(passed)}'")
+    result = CliRunner().invoke(app, ["health", "check"], env={"CUDA_VISIBLE_DEVICES": visible})
+    assert result.exit_code == code
+    assert (f"No GPU was tested, only the CPU: {warning}" in result.stderr) == bool(warning)
 
 
 def test_a_device_is_compared_with_its_last_passes(cache: Path) -> None:
