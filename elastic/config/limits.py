@@ -25,6 +25,10 @@ MOST_HF_CONFIG_BYTES: Final = 2 * MIB
 """The size limit of a config.json. It is lower because a run's config.yaml holds a copy."""
 MOST_INDEX_BYTES: Final = 128 * MIB
 """The size limit of a file with an entry for each tensor or token, such as a safetensors index."""
+MOST_HISTORY_BYTES: Final = 64 * MIB
+"""The size limit of a file with an entry for each failure: a trace, or the list of bad nodes."""
+MOST_SCRIPT_BYTES: Final = 256 * MIB
+"""The size limit of a training script, which may be an archive that Python can run."""
 MOST_RECORD_BYTES: Final = 256 * MIB
 """The size limit of one JSON line, JSON item or CSV row of a data set."""
 

@@ -8,6 +8,7 @@ import math
 from concurrent.futures import Future, wait
 from pathlib import Path
 
+from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.run_files.bad_nodes import NodeRecord, append_records, read_bad_nodes
@@ -41,7 +42,9 @@ class BadNodeLog:
         except OSError as error:
             why = error.strerror or f"no answer within {WAIT_SECONDS:g} s"
             _log.warning("Starting without the list of bad nodes in %s: %s.", self._path, why)
-            return ()
+        except LimitExceeded as error:
+            _log.warning("Starting without the list of bad nodes. %s", error)
+        return ()
 
     def add(self, entry: FailureEntry | StragglerEntry, earlier: Journaled) -> None:
         """Append a line in the background if the journal's `entry` shows bad hardware."""

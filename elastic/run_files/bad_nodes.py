@@ -7,6 +7,7 @@ changes or a person's.
 from __future__ import annotations
 
 import fcntl
+import io
 import os
 import re
 from collections import defaultdict
@@ -16,6 +17,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
+from everstep.elastic.config.limits import MOST_HISTORY_BYTES, read_limited
 from everstep.elastic.config.paths import located
 from everstep.health.events import FaultKind
 
@@ -59,7 +61,10 @@ def find_file(given: str | Path | None) -> Path | None:
 def read_bad_nodes(
     path: Path, now: float, warn: Callable[[str], None]
 ) -> dict[str, list[NodeRecord]]:
-    """Return the failures that still count, by host, the worst host first. Raises OSError."""
+    """Return the failures that still count, by host, the worst host first.
+
+    Raises OSError or LimitExceeded.
+    """
     records = list(_read(path, warn))
     excused = _outages(records)
     hosts: defaultdict[str, list[NodeRecord]] = defaultdict(list)
@@ -98,7 +103,8 @@ def append_records(path: Path, records: Iterable[NodeRecord]) -> None:
 def _read(path: Path, warn: Callable[[str], None]) -> Iterator[NodeRecord]:
     if not path.exists() and path.parent.is_dir():
         return
-    for number, line in enumerate(path.read_text("utf-8-sig", "replace").split("\n"), 1):
+    content = read_limited(path, MOST_HISTORY_BYTES).decode("utf-8-sig", "replace")
+    for number, line in enumerate(io.StringIO(content, newline=None), 1):
         if text := re.sub(r"(^|\s)#.*", "", line).strip():
             try:
                 yield _parse(text)

@@ -11,6 +11,7 @@ from statistics import fmean
 
 import msgspec
 
+from everstep.elastic.config.limits import read_limited
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import (
@@ -32,7 +33,7 @@ def calibrate(path: Path) -> dict[str, float]:
     if not path.is_file():
         return _measure(path)
     try:
-        costs = msgspec.json.decode(path.read_bytes(), type=_Verified).costs
+        costs = msgspec.json.decode(read_limited(path), type=_Verified).costs
     except (OSError, msgspec.DecodeError) as error:
         raise ValueError(
             f"{path} cannot be used: {error}. Give the output of `everstep verify --json`, or a "

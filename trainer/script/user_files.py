@@ -21,6 +21,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from everstep.elastic.config.limits import MOST_SCRIPT_BYTES, LimitExceeded, read_limited
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script.snapshot import Import, Snapshot, absolute
 
 # Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
@@ -35,12 +37,15 @@ _ALWAYS_IMPORTED: Final = "megatron.core"
 
 
 def of_script(script: str, module: str | None = None) -> Snapshot:
-    """Take a snapshot of a script and of the files that its source imports. Raises OSError.
+    """Take a snapshot of a script and of the files that its source imports.
 
-    `module` is the script's name if it runs as with ``python -m``.
+    `module` is the script's name if it runs as with ``python -m``. Raises OSError or ModelRefused.
     """
     path, home = absolute(script), str(Path.cwd() if module else Path(script).resolve().parent)
-    start = Snapshot(path, home, {path: Path(path).read_bytes()})
+    try:
+        start = Snapshot(path, home, {path: read_limited(Path(path), MOST_SCRIPT_BYTES)})
+    except LimitExceeded as error:
+        raise ModelRefused(str(error)) from None
     return _Search(start, [home, *sys.path]).extended([path], [module or "", _ALWAYS_IMPORTED])
 
 

@@ -24,6 +24,8 @@ _REQUIRED = "node", "start_day", "end_day"
 _SCOPES = {keyword(scope): scope for scope in Scope}
 _TOTALS = {"total", "totals", "subtotal", "grandtotal", "sum", "average", "summe", "gesamt"}
 _UNITS = {"", "d", "day", "days", "date", "utc"}
+_LAST_HEADER_LINE = 10_000
+"""Searching all of a large file that is no trace would take minutes."""
 
 
 def from_csv(lines: list[str]) -> list[Record]:
@@ -80,7 +82,7 @@ def from_csv(lines: list[str]) -> list[Record]:
 def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
     """Return the header's line number, separator and cells."""
     closest, fewest = 1, list(_REQUIRED)
-    for line in range(1, len(lines) + 1):
+    for line in range(1, min(len(lines), _LAST_HEADER_LINE) + 1):
         for separator in ",;\t|":
             # A title need not be valid CSV.
             with suppress(LineError):

@@ -71,6 +71,8 @@ def _decode(text: str) -> Iterator[tuple[int, Any]]:
             event, at = decoder.raw_decode(text, at)
         except json.JSONDecodeError as error:
             raise LineError(error.lineno, f"This is not JSON: {error.msg}.") from None
+        except RecursionError:
+            raise LineError(line, "The JSON is nested too deeply. Give a list of events.") from None
         yield line, event
 
 

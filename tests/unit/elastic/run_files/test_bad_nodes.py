@@ -133,6 +133,13 @@ def test_a_job_starts_without_a_file_that_does_not_answer(path, monkeypatch, cap
     path.write_text("")
 
 
+def test_a_job_starts_without_a_file_that_is_too_large(path, caplog):
+    path.touch()
+    os.truncate(path, 1 << 30)
+    assert BadNodeLog(path, "gpt", RULES).hosts(0.0) == ()
+    assert "larger than the limit" in caplog.text
+
+
 def test_a_line_that_cannot_be_written_is_logged(path, caplog):
     log = BadNodeLog(path / "missing", "gpt", RULES)
     log.add(failure("xid", "XID 79"), Journaled())

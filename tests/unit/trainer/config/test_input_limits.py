@@ -105,6 +105,25 @@ def test_yaml_that_expands_is_refused_wherever_it_is_given(tmp_path: Path, name:
         load_rules(str(path))
 
 
+def test_huge_scripts_traces_reports_and_lists_of_nodes_are_refused(tmp_path: Path) -> None:
+    said = f"{(huge := gigabyte(tmp_path / 'huge'))} is larger than the limit"
+    assert said in refusal("simulate", DEMO, "--failures", huge, "--trace-nodes", 40)
+    assert said in refusal("simulate", DEMO, "--calibrate", huge)
+    assert said in refusal("health", "bad-nodes", "--file", huge)
+    assert said in refusal("health", "forget", "node0", "--file", huge)
+    assert said in refusal("megatron", "--dry-run", "--nproc-per-node", 1, huge)
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [("[" * 500_000, "nested too deeply"), ("a,b\n" * 2_000_000, "The header must be")],
+    ids=["nested", "long"],
+)
+def test_a_file_that_is_no_trace_is_refused(tmp_path: Path, text: str, said: str) -> None:
+    (path := tmp_path / "other").write_text(text)
+    assert said in refusal("simulate", DEMO, "--failures", path, "--trace-nodes", 40)
+
+
 def test_huge_and_endless_files_are_refused(tmp_path: Path) -> None:
     for path in (gigabyte(tmp_path / "huge"), "/dev/zero"):
         said = f"{path} is larger than the limit of 8 MiB"
