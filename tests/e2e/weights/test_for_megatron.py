@@ -82,3 +82,9 @@ def test_a_model_that_no_flags_describe_is_written_with_a_warning(tmp_path, caps
     export(SIZES | {"activation": "gelu_tanh", "megatron": {"embedding_multiplier": 2.0}}, tmp_path)
     assert "no flags for embedding_multiplier 2.0, gated gelu_tanh" in capsys.readouterr().err
     assert not (tmp_path / FLAGS).exists()
+
+
+def test_the_flags_keep_the_context_length_of_a_model_that_trained_on_shorter_sequences(tmp_path):
+    named = MIXTRAL | {"max_position_embeddings": 8192}
+    export({"hf": "mixtral", "hf_config": json.dumps(named)}, tmp_path)
+    assert "--max-position-embeddings 8192\n" in (tmp_path / FLAGS).read_text()

@@ -1,0 +1,129 @@
+"""What `checkpoint export hf:DIR` writes and refuses.
+
+tests/gpu/stock_megatron/test_from_hugging_face.py starts Megatron from it.
+"""
+
+import json
+import os
+import shutil
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from everstep.trainer.cli.main import app
+from everstep.trainer.weights.torch_dist import FLAGS
+from tests import chat
+from tests.e2e.weights.small_models import FAMILIES, small_config
+from tests.safetensors_files import weights_in
+
+transformers = pytest.importorskip("transformers")
+
+REFUSED = {"gemma3_text", "olmo2", "olmo3", "minimax_m2", "nemotron_h"}
+REFUSED |= {"qwen3_next", "qwen3_5_text", "qwen3_5_moe_text"}
+
+
+def save_model(folder, family, **arguments):
+    config = transformers.AutoConfig.for_model(family, **small_config(family) | arguments)
+    model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+    for name, buffer in model.named_buffers():
+        if name.endswith("correction_bias"):
+            buffer.data = buffer.float()
+    for each in model.state_dict().values():
+        each.normal_()
+    model.save_pretrained(folder)
+
+
+def export(*arguments, code=0):
+    ended = CliRunner().invoke(app, ["checkpoint", "export", *arguments], catch_exceptions=False)
+    assert ended.exit_code == code, ended.output
+    return ended.output
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    # The command would leave its handler of SIGTERM in this process.
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+
+
+@pytest.fixture
+def llama(tmp_path):
+    rope = {"factor": 32.0, "original_max_position_embeddings": 8192}
+    rope = small_config("llama")["rope_scaling"] | rope
+    save_model("hf", "llama", vocab_size=260, rope_scaling=rope, max_position_embeddings=131072)
+    chat.write_tokenizer(tmp_path / "hf")
+    (tmp_path / "hf/generation_config.json").write_text('{"eos_token_id": [257, 2]}')
+    return tmp_path / "hf"
+
+
+def test_the_export_has_everything_that_its_source_had(tmp_path, llama):
+    said = export("hf:hf", "start", "--to", "torch_dist")
+    assert "ignores or lacks --rope-scaling-factor 32" in said
+    assert {
+        "--max-position-embeddings 131072",
+        f"--pretrained-checkpoint {tmp_path}/start",
+        f"--tokenizer-model {tmp_path}/start/tokenizer",
+    } < {*(tmp_path / "start" / FLAGS).read_text().splitlines()}
+    weights = weights_in(llama)
+    shutil.rmtree(llama)
+    export("start", "back", "--to", "hf")
+    torch.testing.assert_close(weights_in(tmp_path / "back"), weights, rtol=0, atol=0)
+    assert transformers.GenerationConfig.from_pretrained("back").eos_token_id == [257, 2]
+    assert transformers.AutoTokenizer.from_pretrained("back").chat_template == chat.TEMPLATE
+
+
+def test_a_model_without_a_tokenizer_gets_no_flags_for_one(tmp_path, llama):
+    (llama / "tokenizer.json").unlink()
+    said = export("hf:hf", "start", "--to", "torch_dist", "--dtype", "float32")
+    assert "give it with --tokenizer" in said and "in float32, without a tokenizer" in said
+    assert "--tokenizer" not in (tmp_path / "start" / FLAGS).read_text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "why"),
+    [
+        (["hf:hf", "out", "--step", "0"], "neither optimizer state nor steps"),
+        (["hf:hf", "out", "--optimizer"], "neither optimizer state nor steps"),
+        (["hf:hf", "out", "--to", "hf"], "is a Hugging Face model, not a checkpoint"),
+        (["hf", "out"], "run `everstep checkpoint export hf:"),
+        (["hf:./absent", "out"], "./absent does not exist"),
+        (["hf:.", "out"], "lacks config.json"),
+        (["hf:hf", "hf"], "already exists"),
+        (["hf:hf", "my model"], "contains a space"),
+    ],
+)
+def test_wrong_arguments_are_refused(tmp_path, llama, arguments, why):
+    assert why in export("--to", "torch_dist", *arguments, code=2)
+    assert [*tmp_path.iterdir()] == [llama]
+
+
+@pytest.mark.parametrize(
+    ("keys", "why"),
+    [
+        ({"model_type": "gpt2"}, "does not know the model_type"),
+        ({"hidden_size": "wide"}, "config.json of hf cannot be used"),
+        ({"rope_scaling": 3}, "config.json of hf cannot be used"),
+        ({}, "truncated or damaged"),
+    ],
+)
+def test_the_config_is_checked_before_the_weights(tmp_path, llama, keys, why):
+    config = llama / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | keys))
+    os.truncate(llama / "model.safetensors", 5000)
+    assert why in export("hf:hf", "out", "--to", "torch_dist", code=2)
+    assert [*tmp_path.iterdir()] == [llama]
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("family", FAMILIES)
+def test_each_family_returns_bit_for_bit_or_is_refused(tmp_path, family):
+    save_model("hf", family)
+    if family in REFUSED:
+        said = export("hf:hf", "start", "--to", "torch_dist", code=2)
+        assert "cannot be exported for Megatron-LM" in said
+        return
+    export("hf:hf", "start", "--to", "torch_dist")
+    export("start", "back", "--to", "hf")
+    back, source = (weights_in(tmp_path / name) for name in ("back", "hf"))
+    torch.testing.assert_close(back, source, rtol=0, atol=0)
