@@ -143,6 +143,7 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
     fill("kv_channels", ours["hidden_size"] // heads)
     fill("ffn_hidden_size", 4 * ours["hidden_size"])
     fill("moe_ffn_hidden_size", ours["ffn_hidden_size"])
+    fill("attention_latent_norm_epsilon", ours["layernorm_epsilon"])
     fill("add_qkv_bias", ours["add_bias_linear"])
     fill("softmax_scale", ours["kv_channels"] ** -0.5)
     fill("hybrid_layer_pattern", ours.get("hybrid_override_pattern"))
@@ -191,7 +192,7 @@ def _idle(ours: Ours) -> Iterator[str]:
         "yarn_.*": positions != "yarn",
         "rotary_.*|rope_.*|no_rope_freq|seq_len_.*": positions not in ("rope", "yarn"),
         "rope_scaling_factor": not ours["rope_scaling_band"],
-        "|".join(_LATENT): not is_latent,
+        "|".join((*_LATENT, "attention_latent_norm_epsilon")): not is_latent,
         "kv_channels|num_query_groups|softmax_scale": is_latent,
         # mscale_all_dim scales the softmax even without YaRN.
         "|".join(_YARN): ours["rope_type"] != "yarn" and not ours["mscale_all_dim"],

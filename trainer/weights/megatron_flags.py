@@ -75,7 +75,10 @@ def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
     if left.get("rope_scaling_band"):
         left["rope_scaling"] = True
     built_in = dict(_BUILT_IN)
-    if groups := left.get("moe_router_group_topk"):
+    # The groups' scores do not matter if the router takes all groups, as in GLM-4.5 and Kimi K2.
+    if (groups := left.get("moe_router_group_topk")) and groups != left.get(
+        "moe_router_num_groups"
+    ):
         built_in["moe_router_group_scores"] = left["moe_router_topk"] // groups
     else:
         left.pop("moe_router_group_scores", None)

@@ -11,7 +11,10 @@ import pytest
 import torch
 from typer.testing import CliRunner
 
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.cli.main import app
+from everstep.trainer.config.hf import model_of
+from everstep.trainer.weights.hf_config import hf_config
 from everstep.trainer.weights.torch_dist import FLAGS
 from tests import chat
 from tests.e2e.weights.small_models import FAMILIES, small_config
@@ -127,3 +130,13 @@ def test_each_family_returns_bit_for_bit_or_is_refused(tmp_path, family):
     export("start", "back", "--to", "hf")
     back, source = (weights_in(tmp_path / name) for name in ("back", "hf"))
     torch.testing.assert_close(back, source, rtol=0, atol=0)
+
+
+def test_the_latent_epsilon_that_megatron_saves_is_accepted_if_it_is_that_of_the_other_norms():
+    named = transformers.AutoConfig.for_model("deepseek_v3", **small_config("deepseek_v3"))
+    model = model_of(named.to_dict())
+    fields = model.as_megatron() | model.megatron | {"vocab_size": model.vocab_size}
+    same = fields | {"attention_latent_norm_epsilon": model.layernorm_epsilon}
+    assert hf_config(same, 8) == hf_config(fields, 8)
+    with pytest.raises(ModelRefused, match=r"attention_latent_norm_epsilon 0\.1 instead"):
+        hf_config(fields | {"attention_latent_norm_epsilon": 0.1}, 8)
