@@ -60,6 +60,8 @@ APT_INSTALL := $(SUDO) env RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get ins
 
 # Without the bytecode cache, hundreds of processes would compile the same files.
 unexport PYTHONDONTWRITEBYTECODE
+# The demo, the GPU check and the tests share their builds of the GPU emulator.
+export EMULATOR_CACHE ?= $(CURDIR)/build/emulator
 
 .DEFAULT_GOAL := help
 .PHONY: $(shell grep -oE '^[a-z0-9-]+:' Makefile | tr -d :)
@@ -73,11 +75,12 @@ help:
 # The GPU emulator needs a CPU build of torch. If the environment has a CUDA build but too few GPUs, the
 # demo gets one as an add-on. Should that download fail, the demo says what it runs instead.
 CPU_TORCH := $(VENV)/packages/cpu-torch
+NEEDS_CPU_TORCH := from everstep.trainer.selftest.demo.machine import *; exit(Machine.here().missing != [CPU_TORCH])
 demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its return, and compare with torchrun
 	@packages=$(abspath $(MEGATRON)); \
-	if $(BIN)/python -m benchmarks.demo --needs-cpu-torch && make $(CPU_TORCH); \
+	if $(BIN)/python -c '$(NEEDS_CPU_TORCH)' && make $(CPU_TORCH); \
 		then packages=$(abspath $(CPU_TORCH)):$$packages; fi; \
-	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m benchmarks.demo
+	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m everstep demo $(if $(CI),--loop megatron)
 
 test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, the simulation and real recoveries on both loops (10 minutes)
 	@$(PYTHON) -m tests.suites test-unit test-own-loop-recovery --background test-megatron-recovery
@@ -106,7 +109,7 @@ CHECK_PACKAGES := $(if $(BARE),$(WHEELS)/unpacked,$(MEGATRON))
 gpu-check: $(if $(CPU)$(DRIVER),$(CHECK_PACKAGES)) ## Check everstep's guarantees on this machine's GPUs (25 minutes), or with CPU=1 on emulated ones
 	$(if $(CPU)$(DRIVER),,$(error This machine has no NVIDIA GPU. Run make gpu-check CPU=1 to use emulated GPUs))
 	@$(call path,$(CHECK_PACKAGES))$${PYTHONPATH:+:$$PYTHONPATH} \
-		$(if $(BARE),$(PYTHON),$(BIN)/python) -m benchmarks.gpu_check $(if $(CPU),--cpu --seconds 3600) $(CHECK_FLAGS)
+		$(if $(BARE),$(PYTHON),$(BIN)/python) -m everstep gpu-check $(if $(CPU),--cpu) $(CHECK_FLAGS)
 
 # The wheels that an offline machine with this version of Python, and with torch, may lack.
 WHEELS_PYTHON ?= 3.12
@@ -223,11 +226,6 @@ test-slurm: slurm-test
 test-planted-bugs: $(STAMP)
 	nice $(PYTEST) tests/simulated/planted_bugs
 
-# One check of Megatron's loop, which must not be skipped.
-test-gpu-check:
-	$(MAKE) gpu-check CPU=1 CHECK_FLAGS='--only "hangs, NCCL error"'
-	grep -F '"skipped": []' gpu-check.json
-
 WORKFLOW_LINTER := $(VENV)/packages/actionlint-$(ACTIONLINT)/bin/actionlint
 check-workflows: $(WORKFLOW_LINTER)
 	$(WORKFLOW_LINTER)
@@ -260,6 +258,12 @@ test-engine: conda-setup
 
 test-oldest-megatron: conda-setup
 	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/gpu/megatron_loop/test_any_version.py
+
+# One check of Megatron's loop, which must not be skipped, from the installed package alone.
+test-gpu-check: conda-install
+	folder=$$(mktemp -d) && cd $$folder && unset PYTHONPATH \
+		&& $(abspath $(CONDA))/bin/everstep gpu-check --cpu --only "hangs, NCCL error" \
+		&& grep -F '"skipped": []' gpu-check.json && rm -r $$folder
 
 # The installed package must work in a directory whose modules have the same names as ours, and
 # without triton, which it does not install.
@@ -296,7 +300,7 @@ conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engi
 
 # The first test would compile the GPU emulator too, but a core is idle while pip installs.
 conda-emulator: conda-setup
-	$(CONDA)/bin/python -c 'from tests.emulator.build import built_library; built_library()'
+	$(CONDA)/bin/python -c 'from tests.emulator.level import variables; variables()'
 
 setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engine
 	$(call on-stubs,$(NEWEST_TORCH)) true

@@ -23,8 +23,9 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import progress, run_main, scratch_folder
-from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks
+from benchmarks.lib.common import run_main
+from everstep.trainer.selftest.commands import progress, scratch_folder
+from everstep.trainer.selftest.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks
 
 RANKS = (2, 4, 8)
 KIB = 1024

@@ -34,13 +34,14 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import BenchmarkError, progress, run_main, scratch_folder
-from benchmarks.lib.ranks import rank_server, run_forked
+from benchmarks.lib.common import run_main
 from benchmarks.lib.restarts import Restart, restart, restore
 from benchmarks.lib.samples import Budget, results_table, spread, take_turns, verdict
 from benchmarks.lib.stalls import LARGE, REPLICAS, SMALL, Job, measure_stalls
 from benchmarks.lib.steps_during_saves import Rounds, by_round, step_beside_saves
 from everstep.elastic.agent.spawn import ForkServer
+from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.selftest.ranks import rank_server, run_forked
 
 PLAIN_WIDTH = 190
 """Width of tables that are written to a file or a pipe."""
@@ -188,7 +189,7 @@ def _starts_of(job: Job, budget: Budget, scratch: Path) -> Iterator[Row]:
 
     found, missing = take_turns(("restart",), budget, run, scratch / f"starts, {job}")
     if missing:
-        raise BenchmarkError(missing["restart"])
+        raise RunError(missing["restart"])
     restarts = found["restart"]
     ratios = [times.again / times.cold for times in restarts]
     progress(f"starts, {job}: losing all copies of a shard")
@@ -211,7 +212,7 @@ def _add_rows(table: Table, job: Job, rows: Iterator[Row]) -> None:
     try:
         for row in rows:
             table.add_row(*row)
-    except BenchmarkError as error:
+    except RunError as error:
         progress(str(error))
         table.add_row(str(job), "failed")
 

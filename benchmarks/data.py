@@ -19,11 +19,12 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
+from benchmarks.lib.common import run_main
 from benchmarks.lib.samples import verdict
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.data.own_loop.documents import Documents
 from everstep.trainer.data.token_file import open_tokens, write_index
+from everstep.trainer.selftest.commands import DEMO_CONFIG, progress, run_everstep, scratch_folder
 
 SEQ_LENGTH = 2048
 DOCUMENT_TOKENS = 600

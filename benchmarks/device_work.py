@@ -19,7 +19,7 @@ import torch
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.common import run_main
 from benchmarks.lib.counting import Counted
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout import micro_batches
@@ -30,6 +30,7 @@ from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.own_loop.checkpoint.chunk_digest import chunk_digest, chunk_keys
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.selftest.commands import progress
 
 SHAPE = ModelShape(28, 3072, 24, 8, 128, 8192, 32_000, gated=True, bias=False, tied=False)
 TARGET_SECONDS = 20

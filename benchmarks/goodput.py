@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from benchmarks.lib.common import ROOT, progress, run_main
+from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.stratified import Stratified
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.simulation.answers import margin
@@ -28,6 +28,7 @@ from everstep.elastic.simulation.spares import Trials
 from everstep.trainer.config.file import load, merged, overridden
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
+from everstep.trainer.selftest.commands import progress
 
 SIZES = 64, 256, 1024, 2048, 4096, 16_384, 131_072
 CLUSTERS = {"owned": PRESETS["llama3"], "rented": PRESETS["llama3"].repaired_in(1)}

@@ -28,18 +28,18 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
-from benchmarks.lib.common import (
+from benchmarks.lib.common import run_main
+from benchmarks.lib.fake_nvml import VARIABLE, build
+from everstep.trainer.burn_in.checks import LONG, check_device
+from everstep.trainer.burn_in.findings import Outcome
+from everstep.trainer.selftest.commands import (
     DEMO_CONFIG,
     command,
     progress,
     run_everstep,
-    run_main,
     scratch_folder,
     wait_for,
 )
-from benchmarks.lib.fake_nvml import VARIABLE, build
-from everstep.trainer.burn_in.checks import LONG, check_device
-from everstep.trainer.burn_in.findings import Outcome
 
 HARMLESS_XID = 37
 """An XID that a GPU can report repeatedly without consequences."""

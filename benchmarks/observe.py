@@ -28,7 +28,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import BenchmarkError, progress, run_main, scratch_folder
+from benchmarks.lib.common import run_main
 from benchmarks.lib.pairs import SHAPE, WITH, WITHOUT, cost_table
 from benchmarks.lib.samples import verdict
 from everstep.elastic.agent.agent import AgentStats
@@ -38,6 +38,7 @@ from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.protocol.journal.encoding import entry_from_json
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
+from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 
 LEAST_SPEED = 0.995
 FAILURES_OF_PAGE = 40
@@ -107,7 +108,7 @@ def _reader() -> Iterator[int]:
         is_over.set()
         thread.join()
     if not read:
-        raise BenchmarkError("The job never served its metrics.")
+        raise RunError("The job never served its metrics.")
 
 
 def _pages() -> Table:

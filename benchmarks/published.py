@@ -37,7 +37,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.cost_of_loss import Job
-from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.common import run_main
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.engine import simulate
@@ -46,6 +46,7 @@ from everstep.elastic.simulation.policies import layout_after
 from everstep.elastic.simulation.scenario import Batch, Policy, Scenario
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.operations.simulation_scenario import scenario_of
+from everstep.trainer.selftest.commands import progress
 
 Rows = Iterator[tuple[str, ...]]
 

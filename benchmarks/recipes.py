@@ -28,7 +28,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from benchmarks.lib.common import progress, run_main, scratch_folder
+from benchmarks.lib.common import run_main
 from everstep.elastic.planning.megatron.forecast import outcome_of_loss
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.ntp.common.without_triton import tolerate_missing_triton
@@ -41,6 +41,7 @@ from everstep.trainer.launch.megatron.flags import job_settings
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.bridge.config import default_flags
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
+from everstep.trainer.selftest.commands import progress, scratch_folder
 
 FAMILIES = "llama", "deepseek", "qwen", "nemotronh", "gpt_oss", "kimi"
 NAME = re.compile(r"\w+_pretrain_(?P<gpus>\d+)gpu_(?P<gpu>h100|g?b[23]00)_\w*config")

@@ -40,14 +40,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.lib import recovery_against
-from benchmarks.lib.common import (
-    DEMO_CONFIG,
-    BenchmarkError,
-    RefusedError,
-    progress,
-    run_main,
-    scratch_folder,
-)
+from benchmarks.lib.common import run_main
 from benchmarks.lib.everstep_recovery import PARTS, REPLICAS, PhasedRecovery, shape
 from benchmarks.lib.everstep_recovery import measure as measure_everstep
 from benchmarks.lib.faults import Cell, Fault, Missing, Recovery, cell_text, median_seconds
@@ -56,6 +49,13 @@ from benchmarks.lib.peers.driver import measure
 from benchmarks.lib.peers.systems import PEERS, Peer
 from everstep.trainer.config.file import load
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.selftest.commands import (
+    DEMO_CONFIG,
+    RefusedError,
+    RunError,
+    progress,
+    scratch_folder,
+)
 
 EVERSTEP = "everstep"
 ENDLESS_STEPS = 1_000_000
@@ -200,7 +200,7 @@ def _everstep(
             found = measure_everstep(fault, workers, options.runs, folder, options.limit)
         except RefusedError:
             row[fault] = Missing("not available")
-        except BenchmarkError as error:
+        except RunError as error:
             row[fault] = _failed(error)
         else:
             phases[fault] = found
@@ -224,7 +224,7 @@ def _cell(
         try:
             folder = scratch / f"{fault} {number}"
             found.append(measure(peer, fault, number, config, folder, options.limit))
-        except (BenchmarkError, OSError) as error:
+        except (RunError, OSError) as error:
             # If a later run fails before its fault, the earlier results are kept.
             if not found:
                 return _failed(error)

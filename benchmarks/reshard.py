@@ -43,9 +43,8 @@ import torch.distributed as dist
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import BenchmarkError, run_main, scratch_folder
+from benchmarks.lib.common import run_main
 from benchmarks.lib.layouts import plan_reshard, vacate
-from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from benchmarks.lib.switches import Exchange
 from everstep.elastic.rendezvous.client import RendezvousStore
@@ -60,6 +59,8 @@ from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.ntp.uneven.comm.stable_group import StableGroup
 from everstep.ntp.uneven.reshard.chunks import MIB, TransferLimits
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.selftest.commands import RunError, scratch_folder
+from everstep.trainer.selftest.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
 
 TP_BASE, REPLICAS = 2, 2
 WIDE = 8
@@ -322,7 +323,7 @@ def _check(
         part = _part(placement.spec, layout, slot)
         for number, buffer in enumerate(state.persistent):
             if not torch.equal(state.shards.tensor(buffer, placement), part + number):
-                raise BenchmarkError(f"{slot} received wrong values for {placement.spec.name}.")
+                raise RunError(f"{slot} received wrong values for {placement.spec.name}.")
 
 
 def _part(spec: TensorSpec, layout: ParallelLayout, slot: SlotRef) -> torch.Tensor:

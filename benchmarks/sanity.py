@@ -25,16 +25,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.lib.checked_steps import cost_of_checks
-from benchmarks.lib.common import (
-    DEMO_CONFIG,
-    command,
-    everstep_command,
-    progress,
-    read_lines,
-    run_main,
-    scratch_folder,
-    wait_for,
-)
+from benchmarks.lib.common import run_main
 from benchmarks.lib.pairs import SHAPE
 from everstep.elastic.run_files.lines import read_summary
 from everstep.ntp.layout.geometry import full_layout
@@ -42,6 +33,15 @@ from everstep.trainer.config.file import load
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.rerun.state_digest import Compared, state_digest
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.selftest.commands import (
+    DEMO_CONFIG,
+    command,
+    everstep_command,
+    progress,
+    read_lines,
+    scratch_folder,
+    wait_for,
+)
 
 TWO_WORKERS = (
     *SHAPE,

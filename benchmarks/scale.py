@@ -32,7 +32,7 @@ import msgspec
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.common import run_main
 from benchmarks.lib.loopback import job as loopback
 from benchmarks.lib.shapes import atom_counts, tensor_specs
 from benchmarks.uneven import SHAPE
@@ -67,6 +67,7 @@ from everstep.elastic.run_files.steps import StepAssembler
 from everstep.health.classify import ProcessExited, classify
 from everstep.health.events import DeviceId
 from everstep.ntp.layout.atoms import atom_elements_by_axis
+from everstep.trainer.selftest.commands import progress
 
 DEVICES_PER_NODE = 8
 STAGES = 4

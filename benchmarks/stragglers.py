@@ -26,12 +26,13 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import DEMO_CONFIG, command, run_everstep, run_main, scratch_folder
+from benchmarks.lib.common import run_main
 from everstep.elastic.faults.campaign import InjectedFault
 from everstep.elastic.protocol.journal.encoding import entry_from_json
 from everstep.health.events import DeviceId
 from everstep.health.stragglers import Stragglers
 from everstep.trainer.operations.chaos import FORGIVING
+from everstep.trainer.selftest.commands import DEMO_CONFIG, command, run_everstep, scratch_folder
 
 Row = tuple[str, str, str, bool]
 SMALL = (

@@ -19,12 +19,13 @@ from typing import TypeVar
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import progress, run_main
+from benchmarks.lib.common import run_main
 from benchmarks.lib.layouts import plan_reshard
 from benchmarks.lib.shapes import ModelShape, atom_counts, tensor_specs
 from everstep.ntp.layout.atoms import atom_elements_by_axis
 from everstep.ntp.layout.geometry import ParallelLayout, full_layout, with_active
 from everstep.ntp.layout.groups import groups_of
+from everstep.trainer.selftest.commands import progress
 
 # A Llama-like model whose heads divide by 8 and 32.
 SHAPE = ModelShape(

@@ -20,7 +20,8 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import DEMO_CONFIG, progress, run_everstep, run_main, scratch_folder
+from benchmarks.lib.common import run_main
+from everstep.trainer.selftest.commands import DEMO_CONFIG, progress, run_everstep, scratch_folder
 
 TARGET_RATIO = 1.04
 LOST_AT_STEP, DROPPED_STEPS = 2, 8

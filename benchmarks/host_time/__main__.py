@@ -22,9 +22,11 @@ from statistics import median
 from typing import Any
 
 from benchmarks.host_time import gil, probe
-from benchmarks.lib.common import ROOT, BenchmarkError, progress, run_main, scratch_folder
-from benchmarks.lib.megatron_jobs import launchers
+from benchmarks.lib.common import ROOT, run_main
+from benchmarks.lib.megatron_jobs import launching
 from benchmarks.lib.recovery_against import OURS, export
+from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.selftest.gpu_check import launchers
 
 TENSORS, LIMIT_SECONDS = 1000, 900.0
 TRAINING, GIL, LONGEST = "training thread", "GIL, all holds", "GIL, longest hold"
@@ -48,12 +50,12 @@ def measure(checkout: Path, folder: Path, limit_seconds: float = LIMIT_SECONDS) 
     settings = ["megatron.max_snapshot_overhead=null"] * has_pace
     launcher = launchers.everstep(("-m", probe.__name__), settings=settings)
     launcher = replace(launcher, environment=variables)
-    launchers.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
+    launching.run(launcher, folder / "job", 1, *flags, limit_seconds=limit_seconds)
     found: Run = json.loads((folder / "job/run/logs" / probe.FOUND).read_text())
     if not Path(found["source"]).is_relative_to(checkout):
-        raise BenchmarkError(f"The job ran the everstep in {found['source']}, not in {checkout}.")
+        raise RunError(f"The job ran the everstep in {found['source']}, not in {checkout}.")
     if not any(found["holds"]):
-        raise BenchmarkError("gil.c does not recognize the GIL of this Python.")
+        raise RunError("gil.c does not recognize the GIL of this Python.")
     return found
 
 
@@ -78,7 +80,7 @@ def report(versions: dict[str, list[Run]], functions: int) -> None:
     ours, columns = versions[OURS], [figures(runs) for runs in versions.values()]
     print(
         f"{ours[0]['tensors']} tensors and {launchers.MICROBATCHES} microbatches on "
-        f"{'a GPU' if launchers.has_real_gpus() else 'an emulated GPU'}, "
+        f"{'a GPU' if launching.has_real_gpus() else 'an emulated GPU'}, "
         f"{'with' if find_spec('tensorboard') else 'without'} TensorBoard"
     )
     print(f"{'CPU ms per step':<32}", *(f"{version:>14}" for version in versions))
@@ -123,7 +125,7 @@ def main() -> None:
     if options.rounds < 1 or options.functions < 1:
         parser.error("--rounds and --functions must be at least 1.")
     if not (launchers.has_megatron_training() and shutil.which("cc")):
-        raise BenchmarkError(f"This benchmark needs a C compiler, and {launchers.NEEDED}.")
+        raise RunError(f"This benchmark needs a C compiler, and {launchers.NEEDED}.")
     with scratch_folder() as scratch:
         checkouts = {OURS: ROOT}
         if commit := options.against:

@@ -51,10 +51,10 @@ Seconds = dict[str, float]
 
 
 def _owner_of(code: CodeType, caller: CodeType) -> str | None:
+    if "/emulator/" in code.co_filename:
+        return EMULATOR
     if code.co_filename.startswith(EVERSTEP):
         return OURS
-    if "/tests/emulator/" in code.co_filename:
-        return EMULATOR
     is_hooked = caller.co_qualname in ("Call.__call__", "Patch._cover.<locals>.entry")
     # The generated `__init__` of a dataclass has no file.
     return (

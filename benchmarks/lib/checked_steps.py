@@ -19,7 +19,6 @@ import torch
 from rich.table import Table
 
 from benchmarks.lib.bare_model import CPU, BareModel
-from benchmarks.lib.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
 from benchmarks.lib.samples import verdict
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.rendezvous.client import RendezvousStore
@@ -33,6 +32,7 @@ from everstep.trainer.numerics.spike import SpikeDetector
 from everstep.trainer.own_loop.rerun.machine import RerunMachine
 from everstep.trainer.own_loop.rerun.results import StepResult
 from everstep.trainer.own_loop.rerun.state_digest import Compared, state_digest
+from everstep.trainer.selftest.ranks import LOOPBACK, STORE_TIMEOUT_SECONDS, give, run_ranks, say
 
 DIGEST_EVERY = 10
 DROPPED_STEPS = 5

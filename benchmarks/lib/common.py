@@ -1,61 +1,16 @@
-"""Helpers of all benchmarks: subprocesses that cannot leak, progress lines, and everstep runs.
-
-Each command leads its own session. However the benchmark ends, the command gets SIGTERM, and then
-its process group is killed. Its output goes to a log, and an error includes the end of that log.
-All files are written below one temporary directory, which is removed at the end.
-"""
+"""The checkout's location, and the entry point of every benchmark."""
 
 from __future__ import annotations
 
-import contextlib
-import json
-import math
-import os
 import signal
-import subprocess
 import sys
-import tempfile
-import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Any, NoReturn
+
+from everstep.trainer.selftest.commands import RunError
 
 ROOT = Path(__file__).resolve().parents[2]
-DEMO_CONFIG = ROOT / "configs" / "demo.yaml"
-
-STOP_SECONDS = 45.0
-"""Time that a command may take to exit after SIGTERM. torchrun gives its ranks 30 s."""
-
-PROGRESS_SECONDS = 5.0
-LOG_TAIL_BYTES = 3000
-
-EVERSTEP = ("-m", "everstep")
-
-
-REFUSED = 2
-"""Exit code of `everstep run` for a configuration or faults file that it rejects."""
-
-
-class BenchmarkError(RuntimeError):
-    """A failure of a measured program. The message includes the end of the program's log."""
-
-
-class RefusedError(BenchmarkError):
-    """A configuration or faults file that everstep rejected."""
-
-
-def progress(text: str) -> None:
-    """Print a progress line to standard error."""
-    print(f"{time.strftime('%H:%M:%S')}  {text}", file=sys.stderr, flush=True)
-
-
-def log_tail(log: Path) -> str:
-    """Return the end of a log file, for an error message."""
-    if not log.exists():
-        return f"{log} was never written."
-    return log.read_bytes()[-LOG_TAIL_BYTES:].decode(errors="replace")
 
 
 def run_main(main: Callable[[], None]) -> None:
@@ -66,161 +21,7 @@ def run_main(main: Callable[[], None]) -> None:
         main = getattr(import_module(program.name), main.__name__)
     try:
         main()
-    except BenchmarkError as error:
+    except RunError as error:
         sys.exit(f"The benchmark failed: {error}")
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
-
-
-@contextlib.contextmanager
-def scratch_folder() -> Iterator[Path]:
-    """Yield a temporary directory, which is removed even if SIGTERM or SIGHUP ends the
-    benchmark."""
-
-    def interrupt(number: int, frame: object) -> NoReturn:
-        raise SystemExit(128 + number)
-
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(number, interrupt)
-    with tempfile.TemporaryDirectory(prefix="everstep-bench-", ignore_cleanup_errors=True) as name:
-        yield Path(name)
-
-
-@contextlib.contextmanager
-def command(
-    arguments: Sequence[str], log: Path, environment: dict[str, str] | None = None
-) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command in the checkout during the block, and kill its process group afterwards."""
-    with log.open("wb") as output:
-        process = subprocess.Popen(
-            arguments,
-            cwd=ROOT,
-            env={**os.environ, **(environment or {})},
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
-    try:
-        yield process
-    finally:
-        if process.poll() is None:
-            process.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(STOP_SECONDS)
-        # Kill the rest of the group, even if its leader has already exited.
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-
-
-def wait_for(
-    process: subprocess.Popen[bytes],
-    log: Path,
-    describe: Callable[[], str],
-    limit_seconds: float = math.inf,
-    expected_code: int = 0,
-) -> None:
-    """Wait for a command to exit, and print the result of `describe` every few seconds.
-
-    Raises:
-        BenchmarkError: The command exited with an unexpected code, or did not exit within
-            `limit_seconds`.
-    """
-    deadline = time.monotonic() + limit_seconds
-    while True:
-        try:
-            code = process.wait(PROGRESS_SECONDS)
-        except subprocess.TimeoutExpired:
-            progress(describe())
-            if time.monotonic() > deadline:
-                raise BenchmarkError(
-                    f"{process.args!r} ran for more than {limit_seconds:g} s:\n{log_tail(log)}"
-                ) from None
-            continue
-        if code != expected_code:
-            raise BenchmarkError(f"{process.args!r} exited with code {code}:\n{log_tail(log)}")
-        return
-
-
-def children_of(pid: int) -> list[int]:
-    """Return the children that `pid` has not yet reaped, or an empty list if `pid` has exited."""
-    found: list[int] = []
-    for listing in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):  # The thread ended; another one has its children now.
-            found += (int(child) for child in listing.read_text().split())
-    return found
-
-
-@dataclass(frozen=True, slots=True)
-class EverstepRun:
-    """The files of a finished run, parsed."""
-
-    summary: dict[str, Any]
-    journal: list[dict[str, Any]]
-    steps: list[dict[str, Any]]
-
-
-def everstep_command(
-    config: Path, overrides: Sequence[str], run_dir: Path, program: Sequence[str] = EVERSTEP
-) -> list[str]:
-    """Return the command line of `everstep run`. `program` holds the interpreter's arguments."""
-    arguments = [sys.executable, *program, "run", str(config), "--run-dir", str(run_dir)]
-    for override in overrides:
-        arguments += ["--set", override]
-    return arguments
-
-
-def run_everstep(
-    config: Path,
-    overrides: Sequence[str],
-    faults: list[dict[str, Any]],
-    run_dir: Path,
-    limit_seconds: float = math.inf,
-    program: Sequence[str] = EVERSTEP,
-    checkout: Path | None = None,
-) -> EverstepRun:
-    """Run `everstep run` to its end. `faults` are the entries of its faults file.
-
-    The job uses the code in `checkout` if that is given, and otherwise the installed code.
-
-    Raises:
-        RefusedError: everstep rejected the configuration or the faults.
-        BenchmarkError: The run failed, took longer than `limit_seconds`, or did not complete.
-    """
-    run_dir.mkdir(parents=True)
-    arguments = everstep_command(config, overrides, run_dir, program)
-    if faults:
-        faults_file = run_dir.with_suffix(".faults.yaml")
-        # JSON is YAML.
-        faults_file.write_text(json.dumps(faults))
-        arguments += ["--faults", str(faults_file)]
-    log, steps_file = run_dir.with_suffix(".log"), run_dir / "steps.jsonl"
-    environment = {"PYTHONPATH": str(checkout / "src")} if checkout else None
-    with command(arguments, log, environment) as process:
-        try:
-            wait_for(
-                process,
-                log,
-                lambda: f"everstep: {line_count(steps_file)} steps committed",
-                limit_seconds,
-            )
-        except BenchmarkError as error:
-            if process.returncode == REFUSED:
-                raise RefusedError(log_tail(log)) from error
-            raise
-    summary = json.loads((run_dir / "summary.json").read_text())
-    if summary["outcome"] != "completed":
-        raise BenchmarkError(f"everstep ended as {summary['outcome']}:\n{log_tail(log)}")
-    return EverstepRun(summary, read_lines(run_dir / "journal.jsonl"), read_lines(steps_file))
-
-
-def line_count(file: Path) -> int:
-    """Return the number of lines in a file, or 0 if the file does not exist."""
-    return file.read_bytes().count(b"\n") if file.exists() else 0
-
-
-def read_lines(file: Path) -> list[dict[str, Any]]:
-    """Return the objects of a JSONL file."""
-    return [json.loads(line) for line in file.read_text().splitlines()]

@@ -14,8 +14,14 @@ from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 
-from benchmarks.lib.common import DEMO_CONFIG, BenchmarkError, EverstepRun, progress, run_everstep
 from benchmarks.lib.faults import Fault, Recovery
+from everstep.trainer.selftest.commands import (
+    DEMO_CONFIG,
+    EverstepRun,
+    RunError,
+    progress,
+    run_everstep,
+)
 
 REPLICAS = 2
 FIRST_STEP = 10
@@ -76,7 +82,7 @@ def measure(
 
     Raises:
         RefusedError: This version of everstep does not support the fault.
-        BenchmarkError: The job did not survive all faults.
+        RunError: The job did not survive all faults.
     """
     steps = FIRST_STEP + runs * SPACING[kind]
     faults = [_fault(kind, number, workers // REPLICAS) for number in range(runs)]
@@ -126,7 +132,7 @@ def _recoveries(run: EverstepRun) -> list[PhasedRecovery]:
     ]
     for failure in failures:
         if failure["fault_at"] is None or failure["recover_seconds"] is None:
-            raise BenchmarkError(f"A failure was not injected, or never recovered: {failure}")
+            raise RunError(f"A failure was not injected, or never recovered: {failure}")
     # The loss of a node counts as one failure per device.
     failures.sort(key=lambda failure: (failure["fault"], failure["detected_at"]))
     return [

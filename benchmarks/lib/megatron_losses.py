@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 from rich.table import Table
 
-from benchmarks.lib.common import progress
 from everstep.elastic.planning.job_shape import JobShape, cluster_devices, preferred_devices
 from everstep.elastic.planning.megatron.forecast import Outcome, outcome_of_loss
 from everstep.elastic.planning.megatron.full_replicas import rules_of
@@ -35,6 +34,7 @@ from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.operations.simulation_scenario import OUTSIDE_BYTES, on_megatron
+from everstep.trainer.selftest.commands import progress
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 MODELS = "llama-3.1-70b", "llama-3.1-405b", "deepseek-v3"

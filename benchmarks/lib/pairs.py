@@ -28,10 +28,11 @@ from typing import Any
 
 from rich.table import Table
 
-from benchmarks.lib.common import (
+from benchmarks.lib.turns import Turns
+from everstep.trainer.selftest.commands import (
     DEMO_CONFIG,
     PROGRESS_SECONDS,
-    BenchmarkError,
+    RunError,
     command,
     everstep_command,
     line_count,
@@ -40,7 +41,6 @@ from benchmarks.lib.common import (
     read_lines,
     wait_for,
 )
-from benchmarks.lib.turns import Turns
 
 SHAPE = (
     "model.hidden_size=256",
@@ -88,9 +88,9 @@ class Job:
         return f"{self.name}: {line_count(self.steps)} steps done"
 
     def check(self, deadline: float) -> None:
-        """Raise BenchmarkError if the job has exited, or if the monotonic `deadline` has passed."""
+        """Raise RunError if the job has exited, or if the monotonic `deadline` has passed."""
         if self.process.poll() is not None or time.monotonic() > deadline:
-            raise BenchmarkError(
+            raise RunError(
                 f"{self.progress()}, and then the job stopped. Its log ends "
                 f"with:\n{log_tail(self.log)}"
             )
@@ -209,7 +209,7 @@ def _everstep_ends(
     start = next(entry for entry in journal if entry["event"] == "start")
     first, *later = [entry["at"] for entry in journal if entry["event"] == "resumed"]
     if later:
-        raise BenchmarkError(f"everstep had to recover {len(later)} times. See its journal.")
+        raise RunError(f"everstep had to recover {len(later)} times. See its journal.")
     return list(
         accumulate((step["seconds"] for step in steps[1:]), initial=first - start["booted_at"])
     )

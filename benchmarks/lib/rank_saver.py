@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from queue import SimpleQueue
 
-from benchmarks.lib.common import BenchmarkError
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.messages import Finalize, SaveReport
 from everstep.elastic.protocol.topology import Member
@@ -18,6 +17,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.checkpoint.saved_job import SavedJob, SlotState
 from everstep.trainer.own_loop.checkpoint.saver import Saver
 from everstep.trainer.own_loop.checkpoint.writer import Writer
+from everstep.trainer.selftest.commands import RunError
 from everstep.trainer.weights.own_loop.chunk_file import StateChunk
 
 WRITER_SECONDS = 60.0
@@ -59,10 +59,10 @@ class RankSaver:
         return not self._reports.empty()
 
     def expect(self, kind: type[SaveReport]) -> None:
-        """Wait for the next report. Raises BenchmarkError if it is of another kind."""
+        """Wait for the next report. Raises RunError if it is of another kind."""
         report = self._reports.get()
         if not isinstance(report, kind):
-            raise BenchmarkError(str(report))
+            raise RunError(str(report))
 
 
 def shard_of(

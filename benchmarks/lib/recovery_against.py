@@ -16,10 +16,11 @@ from statistics import median
 
 from rich.table import Table
 
-from benchmarks.lib.common import ROOT, BenchmarkError, progress, scratch_folder
+from benchmarks.lib.common import ROOT
 from benchmarks.lib.everstep_recovery import PARTS, PHASES, REPLICAS, PhasedRecovery, measure
 from benchmarks.lib.faults import Fault
 from benchmarks.lib.samples import verdict
+from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 
 OURS = "this checkout"
 
@@ -93,7 +94,7 @@ def export(commit: str, folder: Path) -> Path:
     folder.mkdir()
     archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
-        raise BenchmarkError(f"git cannot export {commit}: {archive.stderr.decode().strip()}")
+        raise RunError(f"git cannot export {commit}: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "-x"], cwd=folder, input=archive.stdout, check=True)
     return folder
 

@@ -15,7 +15,6 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.lib.common import DEMO_CONFIG, read_lines, run_everstep
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
 from everstep.elastic.simulation.engine import simulate
@@ -24,6 +23,7 @@ from everstep.elastic.simulation.scenario import Policy, Scenario
 from everstep.trainer.config.file import load
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.operations.simulation_costs import calibrate
+from everstep.trainer.selftest.commands import DEMO_CONFIG, read_lines, run_everstep
 
 SETTINGS = (
     *("cluster.devices_per_node=2", "cluster.tensor_across_nodes=false", "parallel.tensor=2"),

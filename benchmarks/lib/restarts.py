@@ -17,15 +17,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.lib.common import (
+from everstep.trainer.selftest.commands import (
     DEMO_CONFIG,
-    BenchmarkError,
+    RunError,
     command,
     everstep_command,
     log_tail,
     run_everstep,
 )
-from benchmarks.lib.peers.offspring import no_offspring
+from everstep.trainer.selftest.offspring import no_offspring
 
 POLL_SECONDS = 0.02
 FIRST_FAULT, FAULT_SPACING, HEAL_STEPS = 8, 12, 3
@@ -45,7 +45,7 @@ class Restart:
 def restart(overrides: Sequence[str], run_dir: Path, limit_seconds: float) -> Restart:
     """Start a job, kill it, and start it again.
 
-    Raises BenchmarkError if a start has no committed step and checkpoint within `limit_seconds`.
+    Raises RunError if a start has no committed step and checkpoint within `limit_seconds`.
     """
     run_dir.mkdir(parents=True)
     settings = (*ENDLESS, *overrides)
@@ -56,7 +56,7 @@ def restart(overrides: Sequence[str], run_dir: Path, limit_seconds: float) -> Re
     cold = _seconds_to_step(settings, run_dir, 1, is_saved, limit_seconds)
     again = _seconds_to_step(settings, run_dir, 2, is_saved, limit_seconds)
     if not any(entry["event"] == "restored" for entry in _journal(run_dir)):
-        raise BenchmarkError("The job started from scratch, although it had a checkpoint.")
+        raise RunError("The job started from scratch, although it had a checkpoint.")
     return Restart(cold, again)
 
 
@@ -66,7 +66,7 @@ def restore(
     """Kill a slot in both replicas `runs` times, and return the seconds to each next committed
     step.
 
-    Raises BenchmarkError if the job does not survive.
+    Raises RunError if the job does not survive.
     """
     faults = [
         {
@@ -90,9 +90,7 @@ def restore(
     )
     summary = run_everstep(DEMO_CONFIG, settings, faults, run_dir, limit_seconds).summary
     if len(summary["restores"]) != runs:
-        raise BenchmarkError(
-            f"Expected {runs} rollbacks, but the job had these: {summary['restores']}"
-        )
+        raise RunError(f"Expected {runs} rollbacks, but the job had these: {summary['restores']}")
     seconds: dict[int, float] = defaultdict(float)
     for failure in summary["failures"]:
         step = failure["at_step"]
@@ -115,7 +113,7 @@ def _seconds_to_step(
         with command(everstep_command(DEMO_CONFIG, settings, run_dir), log) as process:
             while not (len(_steps_resumed(run_dir)) == start and may_end()):
                 if process.poll() is not None or time.monotonic() > began + limit_seconds:
-                    raise BenchmarkError(
+                    raise RunError(
                         f"The job committed no step or saved no checkpoint:\n{log_tail(log)}"
                     )
                 time.sleep(POLL_SECONDS)

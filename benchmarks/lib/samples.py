@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from rich.table import Table
 
-from benchmarks.lib.common import BenchmarkError, progress
+from everstep.trainer.selftest.commands import RunError, progress
 
 Result = TypeVar("Result")
 
@@ -50,7 +50,7 @@ def take_turns(
             began = time.monotonic()
             try:
                 result = run(name, folder)
-            except BenchmarkError as error:
+            except RunError as error:
                 progress(str(error))
                 left[name] = 0.0
                 if name not in found:
@@ -63,7 +63,7 @@ def take_turns(
     return dict(found), missing
 
 
-def _reason(error: BenchmarkError) -> str:
+def _reason(error: RunError) -> str:
     """Return the first line of an error, and the last line of its log, which gives the cause."""
     lines = str(error).strip().splitlines()
     return " ".join(dict.fromkeys((lines[0], lines[-1])))

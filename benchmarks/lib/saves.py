@@ -19,9 +19,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from benchmarks.lib.common import BenchmarkError
 from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, shard_of
-from benchmarks.lib.ranks import give
 from benchmarks.lib.ways_to_save import EVERSTEP, OTHERS, Everstep, Way
 from everstep.elastic.checkpoint.folder import Checkpoint, read_manifest
 from everstep.elastic.checkpoint.manifest import CheckpointId
@@ -32,6 +30,8 @@ from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.staging import new_memory
 from everstep.trainer.own_loop.checkpoint.writer import Writer
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.selftest.ranks import give
 from everstep.trainer.weights.own_loop.chunk_file import held_chunks, read_chunks
 
 STEP_SECONDS = 0.25
@@ -146,7 +146,7 @@ def _restore(state: ShardState, folder: Path) -> None:
     read_chunks(checkpoint, held_chunks(state.shards, state.persistent))
     for flat, saved in zip(state.persistent, expected, strict=True):
         if not torch.equal(flat, saved):
-            raise BenchmarkError(f"The values in {folder} differ from those that were saved.")
+            raise RunError(f"The values in {folder} differ from those that were saved.")
 
 
 def _bytes_read(action: Callable[[], None]) -> int:

@@ -13,8 +13,6 @@ from statistics import median
 import torch
 from rich.table import Table
 
-from benchmarks.lib.common import DEMO_CONFIG
-from benchmarks.lib.ranks import run_forked
 from benchmarks.lib.samples import Budget, results_table, spread, take_turns, verdict
 from benchmarks.lib.saves import PAUSES, Saved, save_thrice
 from benchmarks.lib.ways_to_save import EVERSTEP, WAYS
@@ -23,6 +21,8 @@ from everstep.ntp.layout.geometry import full_layout
 from everstep.trainer.config.file import load
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.selftest.commands import DEMO_CONFIG
+from everstep.trainer.selftest.ranks import run_forked
 
 LIMIT_SECONDS = 120.0
 """Time limit for one run of a system."""

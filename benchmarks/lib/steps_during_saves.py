@@ -29,13 +29,13 @@ from xxhash import xxh3_64
 
 from benchmarks.lib.bare_model import BareModel, layout_of, new_groups
 from benchmarks.lib.rank_saver import WRITER_SECONDS, RankSaver, shard_of
-from benchmarks.lib.ranks import give
 from benchmarks.lib.turns import processor_seconds
 from everstep.elastic.protocol.messages import Finalized, ShardWritten
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.own_loop.checkpoint.saved_job import SlotState
 from everstep.trainer.own_loop.checkpoint.staging import new_memory
 from everstep.trainer.own_loop.checkpoint.writer import WriteManifest, Writer, WriteShard, Written
+from everstep.trainer.selftest.ranks import give
 from everstep.trainer.weights.own_loop.chunk_file import StateChunk
 
 WARM_UP_STEPS = 3

@@ -17,7 +17,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Iterator
 
-from benchmarks.lib.common import children_of
+from everstep.trainer.selftest.commands import children_of
 
 _SCHEDULER_CLOCK = 2
 """CPUCLOCK_SCHED in the kernel's posix-timers.h: nanoseconds of all threads of a process."""

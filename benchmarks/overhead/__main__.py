@@ -25,10 +25,11 @@ from statistics import mean
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import progress, run_main, scratch_folder
+from benchmarks.lib.common import run_main
 from benchmarks.lib.pairs import mean_text
 from benchmarks.overhead.counts import FIGURES, LAYOUTS, count
 from benchmarks.overhead.times import MOST_RATIO, time_pair
+from everstep.trainer.selftest.commands import progress, scratch_folder
 
 PARTS = ("counts", "times")
 PLAIN_WIDTH = 120

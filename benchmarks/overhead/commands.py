@@ -7,9 +7,9 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.lib.common import EVERSTEP, everstep_command
 from benchmarks.overhead.jobs import JOB_FILE, SCALE, Job
 from everstep.trainer.config.run import TrainConfig
+from everstep.trainer.selftest.commands import EVERSTEP, everstep_command
 
 
 def with_everstep(job: Job, folder: Path) -> list[str]:

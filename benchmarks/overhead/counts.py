@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.lib.common import BenchmarkError, command, log_tail, progress, wait_for
 from benchmarks.overhead.commands import with_everstep, with_megatron
 from benchmarks.overhead.jobs import REPLICAS, RESULT_FILE, Job
+from everstep.trainer.selftest.commands import RunError, command, log_tail, progress, wait_for
 
 LAYOUTS = {"DP4": Job(), "EP4": Job(expert=REPLICAS)}
 LIMIT_SECONDS = 600.0
@@ -48,7 +48,7 @@ class Row:
 
 
 def count(layout: str, scratch: Path) -> Iterator[Row]:
-    """Run both sides. Raises BenchmarkError if one fails, or if the emulator reports a fault."""
+    """Run both sides. Raises RunError if one fails, or if the emulator reports a fault."""
     job, folders = LAYOUTS[layout], (scratch / "everstep", scratch / "megatron")
     progress(f"counting {layout}")
     ours = _results(with_everstep(job, folders[0]), folders[0])
@@ -71,7 +71,7 @@ def _results(arguments: Sequence[str], folder: Path) -> list[Any]:
     def state() -> str:
         # everstep would replace its failing workers forever.
         if journal.exists() and '"event":"failure"' in journal.read_text():
-            raise BenchmarkError(f"A worker failed. The log ends with:\n{log_tail(log)}")
+            raise RunError(f"A worker failed. The log ends with:\n{log_tail(log)}")
         return f"{folder.name} is running"
 
     with command([*emulator, *arguments], log) as process:

@@ -1,1 +1,11 @@
-"""Emulated GPUs: a CPU build of torch gets a real device type `cuda`. See README.md."""
+"""What only tests need of emulated GPUs, on top of trainer/emulator. See README.md."""
+
+import os
+import runpy
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+# The emulator is this checkout's, even if the everstep on the path is an earlier release.
+runpy.run_path(str(ROOT / "trainer/emulator/startup/sitecustomize.py"))["load_emulator"]()
+os.environ.setdefault("EMULATOR_CACHE", str(ROOT / "build/emulator"))

@@ -9,8 +9,9 @@ import signal
 import subprocess
 import sys
 
-from tests.emulator.build import CannotEmulate, built_library
-from tests.emulator.environment import MOST_GPUS, EmulatorReported, emulated_gpus
+from everstep.trainer.emulator.build import CannotEmulate, built_library
+from everstep.trainer.emulator.environment import MOST_GPUS, EmulatorReported
+from tests.emulator.environment import emulated_gpus
 
 EXAMPLE = "example: %(prog)s --gpus 2 -- torchrun --nproc-per-node 2 train.py"
 

@@ -1,27 +1,17 @@
-"""The environment variables with which a process, and all that it starts, has emulated GPUs."""
+"""The environment of a test's processes: emulated or stub GPUs, and perhaps Transformer Engine."""
 
-import os
-import tempfile
-from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
-from unittest.mock import patch
 
+from everstep.trainer.emulator import environment
+from everstep.trainer.emulator.build import CannotEmulate
 from tests.add_ons import add_on, how_to_install
-from tests.emulator import reports
-from tests.emulator.build import CannotEmulate
 from tests.emulator.install import has_stubs
 
-GPUS = "EMULATED_GPUS"
 TRANSFORMER_ENGINE = "EMULATED_TRANSFORMER_ENGINE"
-MOST_GPUS = 16
 STARTUP = Path(__file__).with_name("startup")
 ENGINE = add_on("engine")
 """Transformer Engine is installed apart, since megatron-core uses it wherever it finds it."""
-
-
-class EmulatorReported(AssertionError):
-    """The emulator found a race, an early free, a second context or mismatched collectives."""
 
 
 def level():
@@ -34,32 +24,10 @@ def variables(gpus, *, transformer_engine=False):
     own = level().variables()
     if transformer_engine and not (ENGINE / "transformer_engine").exists():
         raise CannotEmulate(f"Transformer Engine is not in {ENGINE}. {how_to_install('engine')}")
-    path = [STARTUP, *[ENGINE] * transformer_engine, os.environ.get("PYTHONPATH")]
-    return own | {
-        GPUS: str(gpus),
-        TRANSFORMER_ENGINE: "1" if transformer_engine else "",
-        "PYTHONPATH": os.pathsep.join(map(str, filter(None, path))),
-        # torch.compile would generate Triton kernels, and torch 2.14 has one for outer products.
-        "TORCHDYNAMO_DISABLE": "1",
-        "TORCH_DISABLE_NATIVE_JIT": "1",
-        # There are more ranks than cores, and sums depend on the number of threads.
-        "OMP_NUM_THREADS": "1",
-    }
+    shared = environment.variables(gpus, [STARTUP, *[ENGINE] * transformer_engine])
+    return own | shared | {TRANSFORMER_ENGINE: "1" if transformer_engine else ""}
 
 
-@contextmanager
 def emulated_gpus(gpus, *, transformer_engine=False):
-    """Processes that are started within it have so many GPUs.
-
-    It raises EmulatorReported at its end if the emulator reported anything, also in the place of
-    another error, which a race may have caused.
-    """
-    with tempfile.TemporaryDirectory(prefix="emulator-") as folder:
-        file = Path(folder, "reports.jsonl")
-        added = variables(gpus, transformer_engine=transformer_engine)
-        try:
-            with patch.dict(os.environ, added | {reports.VARIABLE: str(file)}):
-                yield
-        finally:
-            if found := reports.read_reports(file):
-                raise EmulatorReported("\n".join(["The GPU emulator reports:", *map(str, found)]))
+    """Processes that are started within it have so many GPUs. It raises EmulatorReported."""
+    return environment.applied(variables(gpus, transformer_engine=transformer_engine))

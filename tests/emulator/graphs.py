@@ -12,8 +12,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from tests.emulator.imports import after_import
-from tests.emulator.nccl.communicator import Communicator
+from everstep.trainer.emulator.imports import after_import
+from everstep.trainer.emulator.nccl.communicator import Communicator
 
 _launch = Communicator.launch
 _open = []

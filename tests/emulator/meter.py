@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 
 import torch
 
-from tests.emulator.library import library
-from tests.emulator.nccl.communicator import Communicator
+from everstep.trainer.emulator.library import library
+from everstep.trainer.emulator.nccl.communicator import Communicator
 
 MATMULS = ("mm", "addmm", "bmm", "addbmm", "baddbmm", "_grouped_mm")
 OVERWRITING = ("copy_", "zero_", "fill_")

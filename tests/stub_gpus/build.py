@@ -10,7 +10,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
-from tests.emulator.build import ROOT, CannotEmulate, find_compiler
+from everstep.trainer.emulator.build import CannotEmulate, find_compiler
+from tests.emulator import ROOT
 from tests.stub_gpus.wheels import find_wheels
 
 SOURCES = Path(__file__).with_name("native")

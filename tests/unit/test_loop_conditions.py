@@ -32,6 +32,7 @@ FILES_THAT_MAY_ASK = {
     "trainer/model/job_shape.py",
     # These choose the loop, write it into the configuration, and keep a run on it.
     "trainer/cli/megatron.py",
+    "trainer/cli/selftest.py",
     "trainer/launch/loop_choice.py",
     "trainer/launch/prepare.py",
     "trainer/launch/script_command.py",
@@ -46,6 +47,7 @@ FILES_THAT_MAY_ASK = {
     "elastic/run_files/summary.py",
     "trainer/cli/plan.py",
     "trainer/model/megatron_checkpoints.py",
+    "trainer/selftest/demo/comparison.py",
     # Only Megatron's loop has this worker, which reads that loop's field of a plan.
     "elastic/worker/restarts.py",
     # The data types that have a field for only one of the loops.

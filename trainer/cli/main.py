@@ -29,7 +29,6 @@ from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import (
     TORCHRUN,
     Overrides,
-    load_job,
     load_running_job,
     refuse,
     refusing,
@@ -40,6 +39,7 @@ from everstep.trainer.cli.profile import profile
 from everstep.trainer.cli.rollback import rollback
 from everstep.trainer.cli.run import run
 from everstep.trainer.cli.scale import scale
+from everstep.trainer.cli.selftest import demo, gpu_check
 from everstep.trainer.cli.simulate import simulate
 from everstep.trainer.cli.torchrun_options import InPlaceOfTorchrun
 from everstep.trainer.cli.update import update
@@ -270,45 +270,14 @@ def init(
     )
 
 
-@app.command()
-def demo(
-    config: Annotated[
-        Path, typer.Option(help="The job file.", show_default="a small GPT on 8 workers")
-    ] = CONFIGS / "demo.yaml",
-    faults: Annotated[
-        Path,
-        typer.Option(
-            help="A YAML file with the faults to inject.",
-            show_default="a worker is killed, and its device returns",
-        ),
-    ] = CONFIGS / "demo-faults.yaml",
-    runs: Annotated[
-        Path,
-        typer.Option(
-            help="The parent of the run directories demo and demo-reference, which are replaced."
-        ),
-    ] = Path("runs"),
-    overrides: Overrides = None,
-) -> None:
-    """Kill a worker of a small job, and compare the result with a run without failures.
-
-    The job continues without the lost device, and uses it again when it returns. The demo needs no
-    GPU.
-    """
-    from everstep.trainer.launch.prepare import RunRefused
-    from everstep.trainer.operations.own_loop.demo import run_demo
-
-    loaded, injected = load_job(config, overrides or [], faults)
-    with refusing(RunRefused):
-        raise typer.Exit(run_demo(loaded, injected, runs))
-
-
 app.command()(plan)
 model = typer.Typer(no_args_is_help=True, rich_markup_mode="markdown")
 model.command("check")(check_model)
 
 
 for command in (
+    demo,
+    gpu_check,
     hosts.controller,
     hosts.agent,
     hosts.stop,

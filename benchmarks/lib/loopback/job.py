@@ -19,7 +19,6 @@ from typing import NamedTuple
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import BenchmarkError, line_count, progress, scratch_folder
 from benchmarks.lib.loopback import servers
 from benchmarks.lib.loopback.nodes import SyntheticNode, assign, reads_memory
 from benchmarks.lib.loopback.servers import HEALTH, JOB, TOKEN, Server, forked
@@ -37,6 +36,7 @@ from everstep.elastic.store.etcd_access import EtcdAccess
 from everstep.elastic.store.etcd_api import LEASE_GRANT, TXN
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.private_etcd import LOOPBACK, PrivateEtcd
+from everstep.trainer.selftest.commands import RunError, line_count, progress, scratch_folder
 
 GPUS, NODES_TOGETHER, FEWEST_NODES, MOST_NODES = 8, 16, 128, 2048
 LIMIT_SECONDS = 480
@@ -56,15 +56,15 @@ class Step(NamedTuple):
 
 
 def measure(count: int) -> None:
-    """Run the job on `count` nodes, and print its costs. Raises BenchmarkError."""
+    """Run the job on `count` nodes, and print its costs. Raises RunError."""
     if count not in range(FEWEST_NODES, MOST_NODES + 1, NODES_TOGETHER):
-        raise BenchmarkError(
+        raise RunError(
             f"--loopback-nodes is {count}, but must be a multiple of {NODES_TOGETHER} from "
             f"{FEWEST_NODES} to {MOST_NODES}."
         )
     needed, (usual, most) = 3 * count + 200, resource.getrlimit(resource.RLIMIT_NOFILE)
     if most < needed:
-        raise BenchmarkError(f"It needs {needed} open files. Raise ulimit -Hn, which is {most}.")
+        raise RunError(f"It needs {needed} open files. Raise ulimit -Hn, which is {most}.")
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(usual, needed), most))
     # torch looks up the peer's name for each connection, which must not flood a name server.
     ctypes.CDLL(None)["__nss_configure_lookup"](b"hosts", b"files")
@@ -84,7 +84,7 @@ def measure(count: int) -> None:
         try:
             asyncio.run(asyncio.wait_for(job.run(), LIMIT_SECONDS))
         except TimeoutError:
-            raise BenchmarkError(f"The job did not end within {LIMIT_SECONDS} s.") from None
+            raise RunError(f"The job did not end within {LIMIT_SECONDS} s.") from None
     _print(count, job.steps, by_rank)
 
 
@@ -116,7 +116,7 @@ class _Job:
             await self._train("lost node", generation=3, steps=2)
             registered = (await self._store.get_prefix(PREFIX + keys.AGENTS)).values
             if {keys.node_of_agent(JOB, key) for key in registered} != set(self._nodes):
-                raise BenchmarkError(f"{len(registered)} nodes remain, not {len(self._nodes)}.")
+                raise RunError(f"{len(registered)} nodes remain, not {len(self._nodes)}.")
 
     async def _start(self, stack: AsyncExitStack) -> None:
         etcd = PrivateEtcd(self._folder / "etcd.log")
@@ -161,7 +161,7 @@ class _Job:
                 case Quiesce() as order if node.number in self._nodes:
                     await self._write(node.answer(order, self._now()))
                 case Stop(reason):
-                    raise BenchmarkError(f"The leader has ended the job: {reason}")
+                    raise RunError(f"The leader has ended the job: {reason}")
 
     async def _follow_plans(self, node: SyntheticNode) -> None:
         async for change in self._store.watch(f"{PREFIX}plan/"):
@@ -174,7 +174,7 @@ class _Job:
     async def _refuse_drops(self) -> None:
         async for change in self._store.watch(PREFIX + keys.AGENTS):
             if change.value is None and keys.node_of_agent(JOB, change.key) in self._nodes:
-                raise BenchmarkError(f"A healthy node was dropped: {change.key}")
+                raise RunError(f"A healthy node was dropped: {change.key}")
 
     async def _train(self, event: str, generation: int, steps: int) -> Plan:
         """Wait for the plan that follows an event, and take steps under it."""
@@ -183,7 +183,7 @@ class _Job:
         plan = self._plans.newest()
         assert plan is not None
         if (plan.generation, plan.resume_step) != (generation, len(self.steps)):
-            raise BenchmarkError(f"The {event} cost steps or a further recovery: {plan.reason}")
+            raise RunError(f"The {event} cost steps or a further recovery: {plan.reason}")
         seconds, ranks = time.monotonic() - began, len(plan.placement)
         progress(f"{seconds:.1f} s after the {event}, all nodes have a plan for {ranks:,} ranks")
         assign(plan, self._nodes)

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 import msgspec
 import torch.distributed as dist
 
-from benchmarks.lib.common import BenchmarkError
 from benchmarks.lib.loopback.servers import TOKEN, Server
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
 from everstep.trainer.megatron_loop.rank.worlds import LOOPBACK
 from everstep.trainer.megatron_loop.votes.votes import Node, Result, Votes
+from everstep.trainer.selftest.commands import RunError
 
 TIMEOUT = timedelta(minutes=3)
 NEWS = bytes(150)
@@ -87,7 +87,7 @@ class Voters:
         results = {vote.result() for vote in waiting}
         results |= {store.result() for _, store in self._ranks if isinstance(store, _ReadsLater)}
         if results != {Result(frozenset({"save"}), NEWS, len(self._ranks) - 1)}:
-            raise BenchmarkError(f"A vote had the wrong results {results}.")
+            raise RunError(f"A vote had the wrong results {results}.")
         after = self._used()
         return VoteCost(after.requests - before.requests, after.cpu_seconds - before.cpu_seconds)
 

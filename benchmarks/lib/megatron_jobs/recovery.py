@@ -10,8 +10,8 @@ launcher is a real command, with all its imports. They take turns, so that a cha
 speed affects all alike.
 
 With --start-costs, the emulator charges published times for a CUDA context, a communicator and a
-process's first step (tests/emulator/start_costs.py). The job then runs at TP2 x DP2, so that it has
-about as many communicators as the published one.
+process's first step (trainer/emulator/start_costs.py). The job then runs at TP2 x DP2, so that it
+has about as many communicators as the published one.
 """
 
 from __future__ import annotations
@@ -28,13 +28,15 @@ from statistics import median
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks.lib.common import BenchmarkError, progress, scratch_folder
-from benchmarks.lib.megatron_jobs import launchers
-from benchmarks.lib.megatron_jobs.launchers import FT_LAUNCHER, NVRX, TORCHRUN, Launcher
-from benchmarks.lib.megatron_jobs.records import Recovery
+from benchmarks.lib.megatron_jobs import launching
+from benchmarks.lib.megatron_jobs.launching import FT_LAUNCHER, NVRX, TORCHRUN
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.launch import preflight
+from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
+from everstep.trainer.selftest.gpu_check import launchers
+from everstep.trainer.selftest.gpu_check.launchers import Launcher
+from everstep.trainer.selftest.gpu_check.records import Recovery
 
 RANKS = 2
 LIMIT_SECONDS = 900.0
@@ -52,13 +54,13 @@ def compare(
 ) -> None:
     """Measure the launchers whose names begin with one of `systems`, and print the results."""
     if not launchers.has_megatron_training():
-        raise BenchmarkError(f"--loop megatron needs {launchers.NEEDED}.")
-    if start_costs and launchers.has_real_gpus():
-        raise BenchmarkError("--start-costs is only for emulated GPUs. Leave it out.")
+        raise RunError(f"--loop megatron needs {launchers.NEEDED}.")
+    if start_costs and launching.has_real_gpus():
+        raise RunError("--start-costs is only for emulated GPUs. Leave it out.")
     named = _launchers()
     found: dict[str, list[Recovery]] = {n: [] for n in named if n.startswith(tuple(systems))}
     if not found:
-        raise BenchmarkError(
+        raise RunError(
             f"--systems: No name starts with {' or '.join(systems)}. The names are "
             f"{', '.join(named)}."
         )
@@ -92,7 +94,7 @@ def _launchers() -> dict[str, Launcher]:
         "everstep restart, no spare": launchers.everstep(settings=restart),
         TORCHRUN.name: TORCHRUN,
     }
-    if launchers.has_real_gpus() and preflight.count_accelerators() == RANKS:
+    if launching.has_real_gpus() and preflight.count_accelerators() == RANKS:
         progress(f"The runs with a spare are skipped. They need {RANKS + 1} GPUs.")
         named = {name: launcher for name, launcher in named.items() if not launcher.spares}
     if nvrx := next(iter(distributions(name="nvidia-resiliency-ext", path=[str(NVRX)])), None):
@@ -108,14 +110,14 @@ def _measure(
     ranks = _ranks(start_costs)
     flags = [
         launchers.TINY,
-        launchers.kill_between_checkpoints(folder, save_interval),
+        launching.kill_between_checkpoints(folder, save_interval),
         f"--train-iters {2 * save_interval} --tensor-model-parallel-size {ranks // RANKS}",
     ]
     if name == WARM_SPARE:
         flags.append(f"--await-spare {folder}/run/journal.jsonl")
     costs = {"EMULATED_START_COSTS": str(start_costs)}
     launcher = replace(launcher, environment={**launcher.environment, **costs})
-    return launchers.run(launcher, folder, ranks, *flags, limit_seconds=LIMIT_SECONDS).recovery
+    return launching.run(launcher, folder, ranks, *flags, limit_seconds=LIMIT_SECONDS).recovery
 
 
 def _ranks(start_costs: float) -> int:
@@ -139,7 +141,7 @@ def _median(recoveries: Sequence[Recovery], field: str) -> float:
 def _table(
     found: Mapping[str, Sequence[Recovery]], save_interval: int, start_costs: float
 ) -> Table:
-    gpus = "GPUs" if launchers.has_real_gpus() else "emulated GPUs"
+    gpus = "GPUs" if launching.has_real_gpus() else "emulated GPUs"
     if start_costs:
         gpus += f" with {start_costs:g} x the published start costs"
     title = (

@@ -18,13 +18,14 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.lib.common import ROOT, BenchmarkError, log_tail
+from benchmarks.lib.common import ROOT
 from benchmarks.lib.faults import Fault, Recovery
-from benchmarks.lib.peers.offspring import no_offspring
 from benchmarks.lib.peers.reports import Progress, Report, listen
 from benchmarks.lib.peers.systems import LOOPBACK, Command, Peer, Site
 from benchmarks.lib.peers.training import CHECKPOINT_STEPS, RAISE_SIGNAL
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.selftest.commands import RunError, log_tail
+from everstep.trainer.selftest.offspring import no_offspring
 
 START_SECONDS = 240.0
 """Time limit for a job to reach the step of its fault."""
@@ -53,7 +54,7 @@ def measure(
 ) -> Recovery:
     """Measure run `number` of a cell. The number selects the step and the slot of the fault.
 
-    Raises BenchmarkError if the job does not reach the step of the fault.
+    Raises RunError if the job does not reach the step of the fault.
     """
     checkpoints, fifo, config_file = folder / "checkpoints", folder / "fifo", folder / "config.json"
     checkpoints.mkdir(parents=True)
@@ -113,13 +114,13 @@ def _reach(
     for report in listen(descriptor, START_SECONDS):
         if report is None:
             if running.all_ended():
-                raise BenchmarkError(f"The job ended before the fault:\n{running.log()}")
+                raise RunError(f"The job ended before the fault:\n{running.log()}")
         elif progress.record(report) and progress.replicas_done(report) == replicas:
             # Skip the very first step, because its duration is unknown.
             if report.step >= at_step and before:
                 return report, report.at - before
             before = report.at
-    raise BenchmarkError(
+    raise RunError(
         f"The job did not reach step {at_step} within {START_SECONDS:g} s:\n{running.log()}"
     )
 

@@ -27,9 +27,10 @@ from everstep.elastic.allocation import torchrun
 from everstep.elastic.allocation.torchrun import CommandLine, parse_command_line
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
+from everstep.trainer.emulator.environment import GPUS
 from everstep.trainer.inspection.model import reply
 from everstep.trainer.model import in_subprocess
-from tests.emulator.environment import ENGINE, GPUS, TRANSFORMER_ENGINE
+from tests.emulator.environment import ENGINE, TRANSFORMER_ENGINE
 from tests.gpu.stock_megatron import bridge
 
 

@@ -26,8 +26,8 @@ from typing import IO, Any
 import yaml
 
 from everstep.elastic.linux.system_calls import pidfd_open
+from everstep.trainer.emulator.environment import GPUS
 from tests.e2e.jobs.forked import Command, run_everstep
-from tests.emulator.environment import GPUS
 
 IN_MODIFY, IN_MOVED_TO, IN_CREATE = 0x2, 0x80, 0x100
 TOKEN = "EVERSTEP_TEST_TOKEN"

@@ -16,7 +16,7 @@ from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.release import FIRST_VALUES, WAIT_SECONDS, Release
 from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import scraping
-from tests.emulator.build import ROOT
+from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus  # noqa: F401
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.run_files.not_started import why_not_started
+from everstep.trainer.emulator import reports
 from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_slurm import check_failed_for_good, ends, start_again
 from tests.e2e.torchrun.jobs import Job, until
-from tests.emulator import reports
-from tests.emulator.build import ROOT
+from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED

@@ -15,10 +15,11 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+from everstep.trainer.emulator.environment import MOST_GPUS
 from tests.add_ons import add_on
 from tests.e2e.jobs.forked import Command
 from tests.e2e.monitoring.servers import free_ports
-from tests.emulator.environment import MOST_GPUS, variables
+from tests.emulator.environment import variables
 from tests.gpu.conformance.observations import observe
 from tests.gpu.conformance.scenario import FLAGS
 from tests.gpu.megatron_loop.documents import write_datasets

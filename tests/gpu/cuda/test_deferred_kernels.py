@@ -8,7 +8,7 @@ from tests.emulator.forking import call
 
 def hold_stream():
     """Stop the current stream, as a collective does whose peers have not come yet."""
-    from tests.emulator.library import Hold
+    from everstep.trainer.emulator.library import Hold
 
     return Hold(torch.cuda.current_stream(), "a collective")
 

@@ -7,7 +7,7 @@ import threading
 import pytest
 import torch
 
-from tests.emulator.environment import EmulatorReported
+from everstep.trainer.emulator.environment import EmulatorReported
 from tests.emulator.forking import call
 
 

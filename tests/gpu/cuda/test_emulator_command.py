@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.emulator import build
-from tests.emulator.build import ROOT, CannotEmulate
+from everstep.trainer.emulator import build
+from everstep.trainer.emulator.build import CannotEmulate
+from tests.emulator import ROOT
 
 EMULATOR = (sys.executable, "-m", "tests.emulator")
 
@@ -60,7 +61,7 @@ def test_sigterm_reaches_the_command():
 
 
 def test_a_missing_compiler_is_named_with_its_package(tmp_path, monkeypatch):
-    monkeypatch.setattr(build, "CACHE", tmp_path)
+    monkeypatch.setenv(build.CACHE, str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CXX", raising=False)
     with pytest.raises(CannotEmulate, match=r"Install the package g\+\+"):

@@ -13,7 +13,7 @@ SMALL = "model.num_layers=1"
 
 
 def set_gpu_memory(size):
-    from tests.emulator.driver import MEMORY
+    from everstep.trainer.emulator.driver import MEMORY
 
     MEMORY.total = size
 

@@ -1,4 +1,4 @@
-"""The product's groups follow the rules of NCCL, which `tests.emulator.nccl.backend` lists.
+"""The product's groups follow the rules of NCCL, which trainer/emulator/nccl/backend.py lists.
 
 Each story runs on two emulated GPUs. It is paired with a fault, and must fail if that is planted.
 """
@@ -38,8 +38,8 @@ from everstep.ntp.uneven.comm.communicator import GroupAborted
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups, is_connection_error
 from everstep.ntp.uneven.comm.sentinel_exchange import SentinelExchange
 from everstep.ntp.uneven.comm.stable_group import StableGroup
+from everstep.trainer.emulator.nccl.links import Links
 from tests.e2e.jobs.launcher import wait_until_gone
-from tests.emulator.nccl.links import Links
 
 WORLD = GroupSpec(GroupAxis.WORLD, (), (0, 1))
 TENSOR = GroupSpec(GroupAxis.TENSOR, (0,), (0, 1))
@@ -97,7 +97,7 @@ def ends_as_after_a_lost_peer(future: Future[Any], otherwise: str) -> None:
 
 def wait_until_busy(groups: int) -> None:
     # Only a process with emulated GPUs can import it.
-    from tests.emulator.nccl import communicator
+    from everstep.trainer.emulator.nccl import communicator
 
     communicator.wait_until_busy(groups)
 

@@ -7,8 +7,8 @@ import torch
 
 from everstep.elastic.worker.own_loop.runtime import Worker
 from everstep.ntp.uneven.sync import grad_sync
+from everstep.trainer.emulator.environment import EmulatorReported
 from tests.e2e.jobs.launcher import shape
-from tests.emulator.environment import EmulatorReported
 from tests.gpu.cuda.jobs import run_on_gpus
 
 

@@ -11,10 +11,11 @@ from itertools import pairwise
 from pathlib import Path
 from unittest.mock import patch
 
+from everstep.trainer.emulator import reports
+from everstep.trainer.emulator.environment import MOST_GPUS
 from tests.e2e.jobs.launcher import Run
 from tests.e2e.scripts.command import run_script
-from tests.emulator import reports
-from tests.emulator.environment import MOST_GPUS, variables
+from tests.emulator.environment import variables
 from tests.gpu.stock_megatron import results
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, connections

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from everstep.trainer.data.token_file import write_index
-from tests.emulator.build import ROOT
+from tests.emulator import ROOT
 from tests.gpu.megatron_loop.jobs import EVERY_STEP, check_same_bits, run_job
 from tests.gpu.megatron_loop.test_any_version import installed
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED

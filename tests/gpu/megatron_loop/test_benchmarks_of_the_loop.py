@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from benchmarks.lib.common import ROOT
-from benchmarks.lib.megatron_jobs.records import Records, Recovery
+from everstep.trainer.selftest.gpu_check.records import Records, Recovery
 
 
 def run(*arguments):
@@ -39,7 +39,7 @@ def test_a_recovery_lasts_until_the_last_rank_has_done_the_failed_step(successor
 @pytest.mark.chaos
 def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     output = tmp_path / "gpu-check.json"
-    run("benchmarks.gpu_check", "--cpu", "--only", "Megatron", "--output", output)
+    run("everstep", "gpu-check", "--cpu", "--only", "Megatron", "--output", output)
     rows = {row["what"]: row for row in json.loads(output.read_text())["rows"]}
     for trial in (
         "everstep",
@@ -55,7 +55,7 @@ def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
 @pytest.mark.chaos
 def test_gpu_check_finds_that_ranks_recover_in_place(tmp_path):
     output = tmp_path / "gpu-check.json"
-    run("benchmarks.gpu_check", "--cpu", "--only", "in place", "--output", output)
+    run("everstep", "gpu-check", "--cpu", "--only", "in place", "--output", output)
     assert {row["verdict"] for row in json.loads(output.read_text())["rows"]} == {
         "holds",
         "measured",
@@ -65,7 +65,7 @@ def test_gpu_check_finds_that_ranks_recover_in_place(tmp_path):
 @pytest.mark.chaos
 def test_gpu_check_finds_a_hung_kernel_an_error_of_nccl_and_a_timeout(tmp_path):
     output = tmp_path / "gpu-check.json"
-    run("benchmarks.gpu_check", "--cpu", "--only", "hangs", "--output", output)
+    run("everstep", "gpu-check", "--cpu", "--only", "hangs", "--output", output)
     assert [row["verdict"] for row in json.loads(output.read_text())["rows"]] == ["holds"] * 5
 
 

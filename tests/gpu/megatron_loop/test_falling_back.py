@@ -19,7 +19,7 @@ def is_on(gpu):
 
 def ruin_context():
     """Index out of bounds, as a kernel may behind an aborted collective. The error is sticky."""
-    from tests.emulator.library import Hold
+    from everstep.trainer.emulator.library import Hold
 
     table, index = torch.ones(3, device="cuda"), torch.full((1,), 7, device="cuda")
     hold = Hold(torch.cuda.current_stream(), "a collective")

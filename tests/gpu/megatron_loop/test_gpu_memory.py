@@ -33,8 +33,8 @@ def lose_a_gpu(folder, *flags, gpus=4, total=80 << 30, settings=SETTINGS):
 
 def with_gpus_of(total):
     from everstep.elastic.planning.megatron import memory
-    from tests.emulator.driver import MEMORY
-    from tests.emulator.nccl import communicator
+    from everstep.trainer.emulator.driver import MEMORY
+    from everstep.trainer.emulator.nccl import communicator
 
     # An emulated connection asks for free memory without taking it, so no rank can measure it.
     MEMORY.total, communicator.LINK_BYTES = total, 0

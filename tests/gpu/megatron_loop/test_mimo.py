@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from everstep.trainer.launch.exit_codes import ExitCode
-from tests.emulator.build import ROOT
+from tests.emulator import ROOT
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED

@@ -14,9 +14,9 @@ from threading import Thread
 import pytest
 import yaml
 
+from everstep.trainer.emulator import reports
 from tests.e2e.jobs.launcher import Run, launch_forked
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
-from tests.emulator import reports
 from tests.gpu.megatron_loop import jobs
 from tests.gpu.megatron_loop.jobs import TINY
 from tests.gpu.megatron_loop.test_on_several_hosts import environment

@@ -13,8 +13,8 @@ from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, HOUR, Failure
 from everstep.elastic.simulation.scenario import Policy
 from everstep.trainer.config.file import load
+from everstep.trainer.emulator import start_costs
 from everstep.trainer.operations.simulation_scenario import scenario_of
-from tests.emulator import start_costs
 from tests.gpu.megatron_loop.disturbances import wait_for_growth
 from tests.gpu.megatron_loop.guests import FLAGS, SETTINGS, degrees
 from tests.gpu.megatron_loop.jobs import kill, run_job

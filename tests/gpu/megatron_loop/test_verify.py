@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from benchmarks.lib.common import ROOT
-from benchmarks.lib.megatron_jobs import launchers
+from everstep.trainer.selftest.gpu_check import launchers
 from tests.emulator.environment import variables
 
 PATH = os.pathsep.join(

@@ -9,10 +9,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from benchmarks.lib.common import ROOT
-from benchmarks.lib.megatron_jobs import launchers
 from everstep.ntp.uneven.comm import nccl
 from everstep.ntp.uneven.comm.communicator import GroupSettings
+from everstep.trainer.selftest.gpu_check import launchers
 from tests.e2e.jobs.launcher import shape
 from tests.emulator.environment import emulated_gpus
 from tests.emulator.forking import call
@@ -40,7 +39,7 @@ def test_verify_passes_every_recovery(tmp_path):
 
 @pytest.mark.chaos
 def test_the_gpu_check_passes(tmp_path):
-    run_module(ROOT, "benchmarks.gpu_check", "--seconds=3600", f"--output={tmp_path}/check.json")
+    run_module(tmp_path, "everstep", "gpu-check")
 
 
 def test_eversteps_own_loop_survives_a_kill(tmp_path):

@@ -4,8 +4,8 @@ import os
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from everstep.trainer.emulator.build import CannotEmulate
 from tests.add_ons import add_on
-from tests.emulator.build import CannotEmulate
 
 FOLDERS = (add_on("bridge"), add_on("optional"))
 """Bridge with its own version of transformers, and the packages that it shares with other tests."""

@@ -16,10 +16,12 @@ from unittest.mock import patch
 
 from torch.distributed import TCPStore
 
+from everstep.trainer.emulator import reports
+from everstep.trainer.emulator.build import installed_torch
+from everstep.trainer.emulator.environment import MOST_GPUS
 from tests.add_ons import add_on
-from tests.emulator import reports
-from tests.emulator.build import ROOT, installed_torch
-from tests.emulator.environment import MOST_GPUS, variables
+from tests.emulator import ROOT
+from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.rank import WITH_EVERSTEP
 from tests.gpu.stock_megatron.results import read_run
 

@@ -69,7 +69,8 @@ def run_script(folder, command):
     # Other ranks may still wait for collectives that this one has only launched.
     if torch.cuda.is_initialized():
         torch.cuda.synchronize()
-    foreign = [name for name, module in sys.modules.items() if module and "everstep" in name]
+    ours = [name for name, module in sys.modules.items() if module and "everstep" in name]
+    foreign = [name for name in ours if not name.startswith("everstep.trainer.emulator")]
     assert with_everstep or not foreign, f"This is not stock Megatron: it has imported {foreign}."
     write_rank(folder, int(os.environ["RANK"]), recorder.result())
 

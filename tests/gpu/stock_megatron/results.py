@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 from torch.distributed import checkpoint
 
-from tests.emulator.reports import Report
+from everstep.trainer.emulator.reports import Report
 from tests.emulator.trace import Operator
 
 NO_TRACES = "STOCK_RANK_NO_TRACES"

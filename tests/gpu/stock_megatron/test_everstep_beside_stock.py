@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.lib.common import DEMO_CONFIG
 from everstep.trainer.config.file import load
 from everstep.trainer.model.own_loop.metadata import model_metadata
+from everstep.trainer.selftest.commands import DEMO_CONFIG
 from tests.e2e.jobs.launcher import ONE_PIECE
 from tests.e2e.scripts.command import run_script
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL

@@ -1,14 +1,14 @@
-"""With Transformer Engine, `make gpu-check` computes in FP8 in its FP8 check, and only there."""
+"""With Transformer Engine, the GPU check computes in FP8 in its FP8 check, and only there."""
 
 import os
 from types import SimpleNamespace
 
 import pytest
 
-from benchmarks.gpu_check import precisions
-from benchmarks.gpu_check.session import Verdict
-from benchmarks.lib.common import BenchmarkError
-from benchmarks.lib.ranks import run_forked
+from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.selftest.gpu_check.own_loop import precisions
+from everstep.trainer.selftest.gpu_check.session import Verdict
+from everstep.trainer.selftest.ranks import run_forked
 from tests.e2e.jobs.forked import server
 from tests.emulator.environment import emulated_gpus
 
@@ -53,5 +53,5 @@ def test_the_fast_paths_compute_in_bfloat16(tmp_path):
 
 
 def test_the_fp8_check_computes_in_fp8(tmp_path):
-    with pytest.raises(BenchmarkError, match=IN_FP8):
+    with pytest.raises(RunError, match=IN_FP8):
         rows_of_check(tmp_path, fp8=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.gpu_check.session import Verdict
+from everstep.trainer.selftest.gpu_check.session import Verdict
 from tests.emulator.forking import call
 from tests.gpu.cuda.one_rank import first_rank, job_with_metadata
 from tests.gpu.cuda.packed import check_documents_are_isolated, computed

@@ -30,7 +30,6 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.lib.layouts import places
-from benchmarks.lib.rendezvous import serve
 from everstep.elastic.agent.spawn import Child, ForkServer
 from everstep.ntp.layout.geometry import ParallelLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, groups_of
@@ -38,6 +37,7 @@ from everstep.ntp.layout.roles import Holders
 from everstep.ntp.uneven.comm.communicator import CPU, GroupSettings
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
 from everstep.ntp.uneven.comm.stable_group import WaitObserver
+from everstep.trainer.selftest.rendezvous import serve
 from tests.e2e.jobs import forked
 from tests.emulator.environment import emulated_gpus
 

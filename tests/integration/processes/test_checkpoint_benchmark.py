@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.lib.common import BenchmarkError
-from benchmarks.lib.ranks import rank_server, run_forked
 from benchmarks.lib.restarts import _steps_resumed
 from benchmarks.lib.samples import Budget, spread, take_turns, verdict
 from benchmarks.lib.saves import PAUSES, Saved, Stall, save_thrice
 from benchmarks.lib.stalls import SMALL, Job, Stalls
 from benchmarks.lib.steps_during_saves import Rounds, by_round, step_beside_saves
 from benchmarks.lib.ways_to_save import EVERSTEP, THREAD
+from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.selftest.ranks import rank_server, run_forked
 
 
 def test_a_figure_has_its_spread_and_its_target() -> None:
@@ -32,7 +32,7 @@ def test_what_takes_long_has_fewer_runs_and_what_fails_says_why(tmp_path: Path) 
     def run(name: str, folder: Path) -> str:
         folder.mkdir(parents=True)
         if name == "broken":
-            raise BenchmarkError("rank 1 failed:\nTraceback\nImportError: no such module\n")
+            raise RunError("rank 1 failed:\nTraceback\nImportError: no such module\n")
         return name
 
     found, missing = take_turns(("slow", "broken"), Budget(3, 1e-9), run, tmp_path)

@@ -8,7 +8,6 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.lib.common import DEMO_CONFIG
 from everstep.elastic.checkpoint import owner
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
@@ -20,6 +19,7 @@ from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.file import load
 from everstep.trainer.launch.own_loop.run_spec import run_spec
+from everstep.trainer.selftest.commands import DEMO_CONFIG
 
 
 def spec(run_dir, *settings):

@@ -12,11 +12,11 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.lib.common import EverstepRun
 from benchmarks.lib.everstep_recovery import _recoveries
 from benchmarks.lib.faults import Missing, Recovery, cell_text, median_seconds
-from benchmarks.lib.peers.offspring import no_offspring
 from benchmarks.lib.peers.reports import Progress, Report, Reporter, listen
+from everstep.trainer.selftest.commands import EverstepRun
+from everstep.trainer.selftest.offspring import no_offspring
 
 DETACHES = """
 import os, signal, sys

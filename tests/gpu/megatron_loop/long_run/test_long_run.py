@@ -19,7 +19,7 @@ import pytest
 import torch
 
 from everstep.trainer.data.token_file import write_index
-from tests.emulator.build import ROOT
+from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.megatron_loop.long_run import troubles
 from tests.gpu.megatron_loop.long_run.cluster import PATIENCE_SECONDS, Cluster

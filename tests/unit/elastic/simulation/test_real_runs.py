@@ -10,9 +10,9 @@ from statistics import fmean, median
 
 import pytest
 
-from benchmarks.lib.common import read_lines
 from benchmarks.lib.replay import record, replay
 from everstep.trainer.operations.simulation_costs import calibrate
+from everstep.trainer.selftest.commands import read_lines
 
 RECORDED = Path(__file__).with_name("chaos_run")
 RELEASED = Path(__file__).parents[3] / "released"

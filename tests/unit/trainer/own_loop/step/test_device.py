@@ -8,11 +8,11 @@ from unittest.mock import Mock, patch
 import pytest
 import torch
 
-from benchmarks.lib.common import DEMO_CONFIG
 from everstep.health.events import DeviceId
 from everstep.trainer.config.file import load
 from everstep.trainer.model.megatron_import import may_precede_fork
 from everstep.trainer.own_loop.step.device import take_device
+from everstep.trainer.selftest.commands import DEMO_CONFIG
 
 
 def test_what_starts_the_driver_is_found_out_in_another_process(monkeypatch):

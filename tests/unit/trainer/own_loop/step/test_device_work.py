@@ -5,7 +5,6 @@ import torch
 from builders import model_shape, replica_layout
 
 from benchmarks.device_work import digest_weights
-from benchmarks.gpu_check.watched import covered
 from benchmarks.lib.counting import Counted
 from benchmarks.lib.shapes import tensor_specs
 from everstep.ntp.uneven.model.attention import CausalAttention
@@ -13,6 +12,7 @@ from everstep.ntp.uneven.model.windows import CACHED, square_norm
 from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.shard_state import ShardState
+from everstep.trainer.selftest.gpu_check.own_loop.watched import covered
 
 
 @pytest.mark.parametrize(

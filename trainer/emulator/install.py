@@ -1,0 +1,59 @@
+"""Installs each part of the emulator when the package that it patches is imported."""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+from typing import Any
+
+from everstep.trainer.emulator.imports import after_import
+
+
+def install() -> None:
+    """Give this process the GPUs that its environment asks for, once it imports torch."""
+    install_device()
+    install_stand_ins()
+
+
+def install_device() -> None:
+    """Add what a CUDA build of torch has, and a CPU build lacks."""
+    _install_after("torch._C", "driver")
+    _install_after("torch", "torch_python")
+    _install_after("torch", "nccl.c10d")
+
+
+def install_stand_ins() -> None:
+    """Replace the kernels of other libraries, and everstep's search for the hardware."""
+    _install_after("torch", "recurrent")
+    _install_after("torch", "start_costs")
+    _install_after("megatron.core", "megatron_kernels")
+    after_import("everstep.trainer.launch.preflight", _count_gpus)
+    after_import("everstep.trainer.launch.preflight", _find_kernels)
+    after_import("everstep.trainer.own_loop.step.preload", _import_compiler)
+
+
+def _install_after(module: str, part: str) -> None:
+    after_import(module, lambda _: import_module(f"{__package__}.{part}").install())
+
+
+def _import_compiler(_preload: object) -> None:
+    """With a CUDA build, the fork server imports it with megatron-core. Here each worker would
+    spend seconds on it, in `torch.use_deterministic_algorithms`."""
+    import_module("torch._inductor.config")
+
+
+def _count_gpus(needs: Any) -> None:
+    """everstep's launcher does not import torch. It would look for device files in /dev."""
+
+    def count_accelerators() -> int:
+        present = int(os.environ["EMULATED_GPUS"])
+        visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+        return present if visible is None else min(present, len(visible.replace(",", " ").split()))
+
+    needs.count_accelerators = count_accelerators
+
+
+def _find_kernels(needs: Any) -> None:
+    """Only Megatron can import the stand-ins of recurrent.py."""
+    is_installed, emulated = needs._is_installed, ("causal_conv1d", "fla", "mamba_ssm")
+    needs._is_installed = lambda module: module in emulated or is_installed(module)

@@ -1,0 +1,46 @@
+"""Finds out whether the demo can use this machine's GPUs, or emulate some."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from everstep.trainer.emulator.build import has_compiler
+from everstep.trainer.selftest.requirements import Missing
+
+GPUS = 4
+"""Two replicas at TP2 are the smallest job in which one can continue at a reduced TP degree."""
+COMPILER = Missing(
+    "four GPUs, or a C++ compiler to emulate them",
+    "Install g++ (Debian, Ubuntu) or gcc-c++ (Fedora).",
+)
+CPU_TORCH = Missing(
+    "four GPUs, or a CPU build of torch to emulate them",
+    "In a new environment, install that build from PyTorch's CPU index, then everstep and triton.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The number of GPUs that torch finds, and the two things that the GPU emulator needs."""
+
+    gpus: int
+    has_cpu_torch: bool
+    has_compiler: bool
+
+    @classmethod
+    def here(cls) -> Machine:
+        """Examine this machine."""
+        import torch
+
+        return cls(
+            gpus=torch.cuda.device_count(),
+            has_cpu_torch=not (torch.version.cuda or torch.version.hip),
+            has_compiler=has_compiler(),
+        )
+
+    @property
+    def missing(self) -> list[Missing]:
+        """What keeps the demo from having its GPUs, real or emulated."""
+        if self.gpus >= GPUS:
+            return []
+        return [COMPILER] * (not self.has_compiler) + [CPU_TORCH] * (not self.has_cpu_torch)

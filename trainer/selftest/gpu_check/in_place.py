@@ -1,0 +1,141 @@
+"""Checks what a recovery in place assumes about NCCL, which no emulator can confirm.
+
+These jobs run with NCCL's default algorithms, and so with NVLS where the machine has it. Since
+everstep falls back to new processes, a job that finishes proves little, and the journal decides.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
+from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind
+from everstep.elastic.run_files.lines import read_journal
+from everstep.trainer.selftest.gpu_check import launchers, remedies
+from everstep.trainer.selftest.gpu_check.megatron_loop import LARGE
+from everstep.trainer.selftest.gpu_check.records import Records
+from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
+
+STEPS_APART = 12
+MOST_GROWTH_MIB = 32
+"""Less than the buffers of one communicator."""
+SHORT_WAITS = "health.quarantine_seconds=0.1", "health.heartbeat_timeout_seconds=20"
+NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
+
+
+class _Job(NamedTuple):
+    records: Records
+    recoveries: list[RanksKeptEntry]
+    checks: list[RecoveryCheckedEntry]
+
+
+def repeated_aborts(session: Session) -> Iterator[Row]:
+    """Kill rank 0 in each phase of a step, and freeze it once, while its peers wait in NCCL."""
+    gpus = 4 if len(session.machine.cards) >= 4 else 2
+    if lacking := lacks(session, gpus):
+        yield lacking
+        return
+    faults = [{"phase": phase, "heal_at_step": 0} for phase in ("optimizer", "forward", "backward")]
+    faults.append({"phase": "backward", "kind": "sigstop", "heal_at_step": 0})
+    job = _train(session, "aborts", gpus, faults, "parallel.min_replicas=2")
+    yield from _survival(job, [gpus - 1] * len(faults))
+    if gpus > 2:
+        yield _kept_communicators("communicators work after others were aborted", job)
+    else:
+        yield needs("four GPUs to abort only some communicators", remedies.MORE_GPUS)
+    _, *used = job.records.used_bytes(gpus - 1)
+    growth = (used[-1] - max(used[:2])) / 2**20
+    yield promise("aborts return their GPU memory, growth in MiB", growth < MOST_GROWTH_MIB, growth)
+
+
+def other_rank_numbers(session: Session) -> Iterator[Row]:
+    """Drop the first of two TP2 replicas, so that ranks 2 and 3 become ranks 0 and 1."""
+    if lacking := lacks(session, 4):
+        yield lacking
+        return
+    job = _train(
+        session, "renumbered", 4, [{"phase": "optimizer"}], "megatron.damaged_replicas=drop"
+    )
+    yield from _survival(job, [2])
+    yield _kept_communicators("a used communicator serves a group of other ranks", job)
+
+
+def warm_spare(session: Session) -> Iterator[Row]:
+    """Replace one of two ranks by a spare that has run a step alone."""
+    if lacking := lacks(session, 3):
+        yield lacking
+        return
+    # The ranks wait for the warm-up, which must not count as a hang.
+    patient = f"health.progress_floor_seconds={session.limit_seconds}"
+    job = _train(
+        session, "spare", 2, [{"phase": "optimizer"}], patient, "megatron.warm_up=script", spares=1
+    )
+    yield from _survival(job, [1])
+    yield promise("the spare joins warm", any(it.warm_spares for it in job.recoveries))
+
+
+def lacks(session: Session, gpus: int) -> Row | None:
+    """Return the row of a skipped check, if the machine cannot run Megatron on so many GPUs."""
+    if not launchers.has_megatron_training():
+        return needs(launchers.NEEDED, remedies.MEGATRON)
+    return needs(f"{gpus} GPUs", remedies.MORE_GPUS) if len(session.machine.cards) < gpus else None
+
+
+def _survival(job: _Job, survivors: list[int]) -> Iterator[Row]:
+    """Check that each recovery kept as many processes as `survivors` says, and trains as before."""
+    kept = [it.kept_ranks for it in job.recoveries]
+    reasons = dict.fromkeys(why for it in job.recoveries for why in it.reasons if kept != survivors)
+    found = "; ".join([f"{sum(kept)} of {sum(survivors)}", *reasons])
+    yield promise("healthy ranks keep their processes", kept == survivors, found)
+    outcome = job.checks[-1].outcome if job.checks else "not checked"
+    yield promise("a repeated step has its old result", outcome == Outcome.VERIFIED, outcome)
+    if stages := [it.seconds for it in job.recoveries]:
+        yield measured(
+            "longest time to abort and leave, s", max(it.get("leave", 0.0) for it in stages)
+        )
+        yield measured("longest recovery, s", max(sum(it.values()) for it in stages))
+
+
+def _kept_communicators(what: str, job: _Job) -> Row:
+    kept = sum(it.kept_communicators for it in job.recoveries)
+    return promise(
+        what, kept > 0, f"kept {kept} of {sum(it.communicators for it in job.recoveries)}"
+    )
+
+
+def _train(
+    session: Session,
+    name: str,
+    ranks: int,
+    faults: Sequence[dict[str, Any]],
+    *settings: str,
+    spares: int = 0,
+) -> _Job:
+    """Train two replicas, while `faults` hit rank 0 one after the other."""
+    folder = session.folder / f"in-place-{name}"
+    schedule = [
+        {"at_step": number * STEPS_APART, "kind": "sigkill", "target": {"replica": 0, "slot": 0}}
+        | fault
+        for number, fault in enumerate(faults, 1)
+    ]
+    (file := folder.with_suffix(".yaml")).write_text(json.dumps(schedule))
+    plain = launchers.everstep(settings=[*settings, *SHORT_WAITS], spares=spares)
+    launcher = replace(plain, arguments=lambda it: (*plain.arguments(it), f"--faults={file}"))
+    flags = [
+        launchers.TINY if session.machine.is_emulated else LARGE,
+        f"{NO_DROPOUT} --tensor-model-parallel-size {ranks // 2}",
+        f"--train-iters {len(faults) * STEPS_APART + 5}",
+        shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"]) * spares,
+    ]
+    records = launchers.run(launcher, folder, ranks, *flags, limit_seconds=session.limit_for(2))
+    journal = [*read_journal(folder / "run")]
+    checks = (it for it in journal if isinstance(it, RecoveryCheckedEntry))
+    return _Job(
+        records,
+        [it for it in journal if isinstance(it, RanksKeptEntry)],
+        [it for it in checks if it.kind == RecoveryKind.IN_PLACE],
+    )

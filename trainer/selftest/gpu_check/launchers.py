@@ -1,0 +1,111 @@
+"""Runs script/pretrain.py on the GPUs of this host, with everstep or another launcher."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from pathlib import Path
+
+from everstep.trainer.selftest import commands
+from everstep.trainer.selftest.commands import command, line_count, read_lines, wait_for
+from everstep.trainer.selftest.gpu_check.records import Records
+from everstep.trainer.selftest.offspring import no_offspring
+from everstep.trainer.selftest.requirements import missing_packages
+
+SCRIPT = Path(__file__).with_name("script") / "pretrain.py"
+OLDEST_MEGATRON = "0.19"
+NEEDED = f"megatron-core {OLDEST_MEGATRON} or newer, and triton"
+MICROBATCHES = 4
+
+COMMON = """--bf16 --lr 0.0001 --lr-warmup-iters 2 --hidden-dropout 0.1 --attention-dropout 0.1
+--micro-batch-size 2 --eval-iters 0 --eval-interval 1000 --log-interval 1 --num-workers 0
+--no-one-logger --no-gradient-accumulation-fusion --no-masked-softmax-fusion"""
+TINY = """--num-layers 2 --hidden-size 32 --num-attention-heads 4 --seq-length 16
+--max-position-embeddings 16 --vocab-size 127"""
+WITH_ENGINE = "--use-distributed-optimizer --overlap-grad-reduce --overlap-param-gather"
+WITHOUT_ENGINE = "--transformer-impl local --no-persist-layer-norm --no-rope-fusion"
+"""With torch's Adam, stock Megatron cannot load a checkpoint of the distributed optimizer."""
+
+
+@dataclass(frozen=True, slots=True)
+class Launcher:
+    """A launcher. `arguments` returns Python's arguments for a job directory. `flags` go to the
+    script.
+    """
+
+    name: str
+    arguments: Callable[[Path], Sequence[str]]
+    flags: str = ""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    packages: Path | None = None
+    spares: int = 0
+
+
+def everstep(
+    program: Sequence[str] = commands.EVERSTEP, *, settings: Sequence[str] = (), spares: int = 0
+) -> Launcher:
+    """Return the everstep launcher, without the minute of burn-in after a kill."""
+    settings = "health.burn_in='off'", f"cluster.spare_devices={spares}", *settings
+    line = *program, "megatron", "--loop=megatron", *(f"--set={it}" for it in settings)
+    return Launcher("everstep", lambda folder: (*line, f"--run-dir={folder}/run"), spares=spares)
+
+
+EVERSTEP = everstep()
+
+
+def has_megatron_training() -> bool:
+    """Return whether this Python can run the script."""
+    return not missing_packages(OLDEST_MEGATRON)
+
+
+def has_engine() -> bool:
+    """Return whether this Python has Transformer Engine."""
+    return find_spec("transformer_engine") is not None
+
+
+def script_line(ranks: int, records: Path, *flags: str, spares: int = 0) -> list[str]:
+    """Return the arguments with which torchrun, or a command in its place, runs the script."""
+    layers = WITH_ENGINE if has_engine() else WITHOUT_ENGINE
+    batch = f"--global-batch-size {2 * MICROBATCHES * ranks}"
+    words = shlex.split(" ".join([COMMON, layers, batch, *flags]))
+    return [f"--nproc-per-node={ranks + spares}", str(SCRIPT), *words, f"--records={records}"]
+
+
+def run(
+    launcher: Launcher,
+    folder: Path,
+    ranks: int,
+    *flags: str,
+    limit_seconds: float,
+) -> Records:
+    """Run a job to its end, and keep its files except the checkpoints. Raises RunError."""
+    folder.mkdir(parents=True)
+    records, log = folder / "records.jsonl", folder / "log"
+    line = [sys.executable, *launcher.arguments(folder)]
+    words = script_line(ranks, records, launcher.flags, *flags, spares=launcher.spares)
+    path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))
+    variables = {
+        "CUDA_DEVICE_MAX_CONNECTIONS": "1",
+        # Without the cache of bytecode, each restart would compile thousands of modules.
+        "PYTHONDONTWRITEBYTECODE": "",
+        "PYTHONPATH": os.pathsep.join(map(str, path)),
+        **launcher.environment,
+    }
+
+    def describe() -> str:
+        return f"{launcher.name}: {line_count(records)} records"
+
+    try:
+        with (
+            no_offspring(),
+            command([*line, *words], log, variables) as job,
+        ):
+            wait_for(job, log, describe, limit_seconds)
+    finally:
+        shutil.rmtree(folder / "checkpoints", ignore_errors=True)
+    return Records(read_lines(records))

@@ -1,0 +1,261 @@
+"""Checks of Megatron's loop, each of which runs `everstep verify` with other flags."""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import msgspec
+
+from everstep.elastic.protocol.journal.checkpoints import SnapshotCostEntry
+from everstep.elastic.protocol.journal.recovery import PlanEntry
+from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.snapshots.pace import WINDOW_STEPS
+from everstep.trainer.selftest.commands import EVERSTEP, RunError, command
+from everstep.trainer.selftest.gpu_check import launchers, remedies
+from everstep.trainer.selftest.gpu_check.session import (
+    Row,
+    Session,
+    Verdict,
+    measured,
+    needs,
+    promise,
+)
+from everstep.trainer.verify.report import Report, Result, Trial
+from everstep.trainer.verify.table import TITLES
+
+MOST_GPUS, MOST_EMULATED_GPUS = 8, 2
+JOBS = 5
+"""The most jobs that one `everstep verify` runs."""
+MOST_MEMORY = 1.01
+LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
+--max-position-embeddings 1024 --vocab-size 8191"""
+"""Flags of a model with 110 million parameters."""
+DETERMINISTIC = {
+    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
+    "NCCL_ALGO": "Ring",
+    "NVTE_ALLOW_NONDETERMINISTIC_ALGO": "0",
+}
+DELAYED_FP8 = """--fp8-format hybrid --fp8-recipe delayed --fp8-amax-history-len 16
+--fp8-amax-compute-algo max"""
+"""The amax history is longer than the steps after the kill, so losing it would change the result.
+"""
+CUDA_GRAPHS = "--cuda-graph-impl transformer_engine --te-rng-tracker --cuda-graph-warmup-steps 2"
+"""The killed process and its replacement both capture graphs while snapshots are in progress."""
+NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
+FULL_GRAPHS = f"""--cuda-graph-impl full_iteration --optimizer-cuda-graph --te-rng-tracker
+--cuda-graph-warmup-steps 2 --no-check-for-nan-in-loss-and-grad {NO_DROPOUT}"""
+BLOCK_SCALED = {
+    "MXFP8": """--fp8-format e4m3 --fp8-recipe mxfp8 --fp8-param-gather
+        --reuse-grad-buf-for-mxfp8-param-ag""",
+    "NVFP4": "--fp4-format e2m1 --fp4-param-gather",
+}
+PRECISION_AWARE = "--use-precision-aware-optimizer"
+RARER_STATE = {
+    "precision-aware optimizer": f"{PRECISION_AWARE} --exp-avg-dtype bf16 --exp-avg-sq-dtype fp16",
+    "CPU offload": f"{PRECISION_AWARE} --optimizer-cpu-offload --overlap-cpu-optimizer-d2h-h2d",
+    "FP8 parameter gather": f"{DELAYED_FP8} --fp8-param-gather",
+    "precision-aware FP8 weights": f"""{DELAYED_FP8} --fp8-param-gather {PRECISION_AWARE}
+        --main-params-dtype fp16""",
+    "FP8 moments": f"{PRECISION_AWARE} --exp-avg-dtype fp8 --exp-avg-sq-dtype fp8",
+    "FSDP": """--use-megatron-fsdp --data-parallel-sharding-strategy optim_grads_params
+        --ckpt-format fsdp_dtensor --megatron-fsdp-main-grads-dtype fp32""",
+    "Muon": "--optimizer muon",
+}
+"""Flags of jobs that store their state in unusual ways."""
+
+
+def bfloat16(session: Session) -> Iterator[Row]:
+    """Compare results, step time and memory with torchrun's, without failures and after a kill."""
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+        return
+    report = _verify(session, "bfloat16", "")
+    yield from _rows(report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
+    stock, ours = (row.peak_memory_bytes for row in report.rows[:2])
+    if stock and ours:
+        yield promise("peak memory relative to torchrun", ours < MOST_MEMORY * stock, ours / stock)
+    if report.costs:
+        yield measured("torchrun: step time, ms", 1e3 * report.costs["step"])
+        yield measured("torchrun: time to start, s", report.costs["restart"])
+    yield from _snapshot_overhead(Path(report.run_dir, "kill", "run"))
+
+
+def _snapshot_overhead(run_dir: Path) -> Iterator[Row]:
+    """Yield the ranks' own measurement, to compare with the step time relative to torchrun."""
+    for entry in read_journal(run_dir):
+        if isinstance(entry, SnapshotCostEntry) and entry.overhead is not None:
+            yield measured("snapshot overhead in everstep status, %", 100 * entry.overhead)
+            return
+
+
+def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) -> Iterator[Row]:
+    """Compare a job that loses a GPU with torchrun, if its replica is dropped and if it is kept."""
+    machine = session.machine
+    tensor = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif len(machine.cards) < 2 * tensor:
+        yield needs("four GPUs", remedies.MORE_GPUS)
+    elif fp8 and (machine.is_emulated or not machine.has_fp8):
+        yield needs("real GPUs with FP8, and Transformer Engine", remedies.FP8)
+    elif has_graphs and (machine.is_emulated or not launchers.has_engine()):
+        yield needs("real GPUs, and Transformer Engine", remedies.ENGINE)
+    else:
+        flags = f"{NO_DROPOUT} --tensor-model-parallel-size {tensor}"
+        flags += " --sequence-parallel" * launchers.has_engine()
+        flags += f" {DELAYED_FP8} --fp8-param-gather" * fp8
+        flags += f" {CUDA_GRAPHS}" * has_graphs
+        name = "reduced-tp" + "-graphs" * has_graphs + "-fp8" * fp8
+        report = _verify(session, name, flags, shrinks_from=2 * tensor)
+        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+        yield from _memory_forecasts(report)
+
+
+def fewer_stages(session: Session) -> Iterator[Row]:
+    """Compare a job of two pipelines with torchrun, after one of them has lost a stage."""
+    machine = session.machine
+    stages = 4 if len(machine.cards) >= 8 and not machine.is_emulated else 2
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif len(machine.cards) < 2 * stages:
+        yield needs("four GPUs", remedies.MORE_GPUS)
+    else:
+        flags = f"""{NO_DROPOUT} --pipeline-model-parallel-size {stages}
+        --num-layers {2 * stages} --num-layers-per-virtual-pipeline-stage 1"""
+        report = _verify(session, "fewer-stages", flags, shrinks_from=2 * stages)
+        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+        yield from _memory_forecasts(report)
+
+
+def _memory_forecasts(report: Report) -> Iterator[Row]:
+    """Compare the full replicas' peak after the loss of a GPU with what the planner expected."""
+    shrunk = "in-place" if Path(report.run_dir, "in-place").exists() else "kill"
+    folders = {Trial.FEWER_REPLICAS: shrunk, Trial.REDUCED_TP: "reduced-tp"}
+    for row in report.rows:
+        if row.trial in folders and row.peak_memory_bytes:
+            journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
+            *_, plan = (entry for entry in journal if isinstance(entry, PlanEntry))
+            if isinstance(plan.expected_peak_bytes, int):
+                ratio = row.peak_memory_bytes / plan.expected_peak_bytes
+                yield measured(f"{TITLES[row.trial]}: peak memory relative to the plan", ratio)
+
+
+def delayed_fp8(session: Session) -> Iterator[Row]:
+    """Check that FP8's delayed scaling factors, which depend on earlier steps, survive a kill."""
+    can_run = session.machine.has_fp8 and not session.machine.is_emulated
+    return _killed(session, "fp8", DELAYED_FP8, can_run, "a real GPU with FP8", remedies.FP8)
+
+
+def cuda_graphs(session: Session) -> Iterator[Row]:
+    """Check that a job with CUDA graphs survives a kill.
+
+    Graphs have their own kind of RNG state, and no other thread may disturb their capture.
+    """
+    can_run = launchers.has_engine() and not session.machine.is_emulated
+    return _killed(session, "graphs", CUDA_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+
+
+def full_graphs(session: Session) -> Iterator[Row]:
+    """Check that a job whose graphs contain collectives survives a kill."""
+    can_run = launchers.has_engine() and not session.machine.is_emulated
+    return _killed(session, "full-graphs", FULL_GRAPHS, can_run, "a real GPU", remedies.ENGINE)
+
+
+def block_scaled(session: Session, name: str) -> Iterator[Row]:
+    """Check that a job of `BLOCK_SCALED` survives a kill, and the loss of a GPU."""
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif session.machine.is_emulated or not session.machine.has_fp4:
+        yield needs(f"real GPUs with {name}, and Transformer Engine", remedies.FP4)
+    elif len(session.machine.cards) < 4:
+        yield needs("four GPUs", remedies.MORE_GPUS)
+    else:
+        flags = f"{NO_DROPOUT} --tensor-model-parallel-size 2 --sequence-parallel"
+        report = _verify(session, name, f"{flags} {BLOCK_SCALED[name]}", shrinks_from=4)
+        kills = Trial.KILL, Trial.IN_PLACE
+        yield from _rows(report, Trial.NO_FAILURE, *kills, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+
+
+def rarer_state(session: Session, name: str) -> Iterator[Row]:
+    """Check that a job of `RARER_STATE` survives a kill."""
+    can_run, needed, remedy = launchers.has_engine(), "a GPU", remedies.ENGINE
+    if "FP8" in name:
+        can_run = session.machine.has_fp8 and not session.machine.is_emulated
+        needed, remedy = "a real GPU with FP8", remedies.FP8
+    elif name == "Muon":
+        needed = "a version of emerging-optimizers that this megatron-core accepts"
+        remedy = remedies.MUON
+        can_run = can_run and launchers.has_megatron_training() and _has_muon()
+    return _killed(session, name.replace(" ", "-"), RARER_STATE[name], can_run, needed, remedy)
+
+
+def _has_muon() -> bool:
+    muon = import_module("megatron.core.optimizer.emerging_optimizers")
+    return bool(muon.HAVE_EMERGING_OPTIMIZERS)
+
+
+def _killed(
+    session: Session, name: str, flags: str, can_run: bool, gpu: str, remedy: str
+) -> Iterator[Row]:
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif not can_run:
+        yield needs(f"{gpu}, and Transformer Engine", remedy)
+    else:
+        yield from _rows(
+            _verify(session, name, flags), Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE
+        )
+
+
+def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
+    """Yield the results of some trials. These jobs are deterministic, so each must be verified."""
+    stock = report.rows[0].step_seconds
+    for row in (row for row in report.rows if row.trial in trials):
+        title, holds = TITLES[row.trial], row.result in (Result.SAME_BITS, Result.CLOSE)
+        if (row.trial, row.result) == (Trial.IN_PLACE, Result.SKIPPED):
+            yield Row(title, Verdict.NOT_TRIED, row.details, remedies.IN_PLACE)
+            continue
+        found = row.result, None if holds else row.first_difference, row.details.partition("\n")[0]
+        yield promise(f"{title}: trains as under torchrun", holds, "; ".join(filter(None, found)))
+        if stock and row.step_seconds:
+            yield measured(f"{title}: step time relative to torchrun", row.step_seconds / stock)
+        if row.recovery_seconds:
+            yield measured(f"{title}: time to recover, s", sum(row.recovery_seconds.values()))
+
+
+def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> Report:
+    """Run `everstep verify`. It takes a GPU away only from a job on `shrinks_from` GPUs."""
+    machine, folder = session.machine, session.folder / f"megatron-{name}"
+    most, sizes = (
+        (MOST_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MOST_GPUS, LARGE)
+    )
+    gpus = shrinks_from or min(len(machine.cards), most)
+    options = [f"--run-dir={folder}", "--set=health.burn_in='off'"]
+    if not shrinks_from:
+        options.append(f"--set=parallel.min_replicas={gpus}")
+    if not (flags or machine.is_emulated):
+        # The ranks must have measured the snapshots' cost before the kill.
+        options.append(f"--steps={WINDOW_STEPS + 10}")
+    if flags in RARER_STATE.values():
+        # These test the snapshots, and more jobs would not fit into the time limit.
+        options.append("--set=megatron.recovery=restart")
+    saved = shlex.quote(str(folder / "saved"))
+    saves = f"--save {saved} --load {saved} --save-interval 100"
+    training = f"--deterministic-mode --train-iters 1000 {saves}"
+    script = launchers.script_line(gpus, folder / "records.jsonl", sizes, training, flags)
+    connections = "8" if "--use-megatron-fsdp" in flags else "1"
+    environment = DETERMINISTIC | {"CUDA_DEVICE_MAX_CONNECTIONS": connections}
+    log, seconds = session.folder / f"{folder.name}.log", session.limit_for(JOBS)
+    try:
+        with command(
+            [sys.executable, *EVERSTEP, "verify", *options, *script], log, environment
+        ) as it:
+            it.wait(seconds)
+        return msgspec.json.decode((folder / "verify.json").read_bytes(), type=Report)
+    except (subprocess.TimeoutExpired, FileNotFoundError):
+        raise RunError(f"everstep verify did not finish. Its output is in {log}.") from None

@@ -1,0 +1,17 @@
+"""What a user can do to run a check that was skipped."""
+
+MEGATRON = "Install everstep and triton into a new environment with Python 3.12 or later."
+MORE_GPUS = "Use a machine with more GPUs, or list more in CUDA_VISIBLE_DEVICES."
+REAL_GPUS = "Run `everstep gpu-check` on real GPUs."
+ENGINE = "Use real GPUs, and install Transformer Engine."
+FP4 = "Use Blackwell or newer GPUs, and install Transformer Engine."
+FP8 = "Use Ada, Hopper or newer GPUs, and install Transformer Engine."
+MUON = (
+    "Run `everstep gpu-check --only Muon` with Transformer Engine, "
+    "megatron-core 0.20 and emerging-optimizers 0.3."
+)
+PROFILER = "Use real GPUs, on which CUPTI is available and no other profiler runs."
+SHARING = "Select one real GPU with CUDA_VISIBLE_DEVICES, and use a torch with NCCL 2.30 or newer."
+IN_PLACE = "Run `everstep verify` on your own script, with at least two GPUs."
+PEAK_FLOPS = "Use a GPU that docs/throughput.md lists. In your own jobs, set model.peak_flops."
+MORE_TIME = "Increase --seconds, or select the check with --only."

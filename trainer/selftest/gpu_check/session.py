@@ -1,0 +1,123 @@
+"""The session that each check receives, and the result rows that it yields."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+from everstep.elastic.agent.spawn import ForkServer
+from everstep.trainer.selftest.commands import RunError
+from everstep.trainer.selftest.ranks import RankMain, run_forked
+
+MOST_SECONDS, MOST_EMULATED_SECONDS = 180.0, 600.0
+"""The timeout of one program. Emulated GPUs may share two cores with each other and with tests."""
+
+
+class CheckRefused(Exception):
+    """No check can start. The message has the remedy."""
+
+
+class OutOfTimeError(RunError):
+    """Too little of the time limit (--seconds) is left to start another job."""
+
+
+class Verdict(StrEnum):
+    """The outcome of one row of a check."""
+
+    HOLDS = "holds"
+    FAILS = "fails"
+    MEASURED = "measured"
+    NOT_TRIED = "not tried"
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One result of a check. A row has a `remedy` if, and only if, it was skipped."""
+
+    what: str
+    verdict: Verdict
+    figure: float | str = ""
+    remedy: str = ""
+
+
+def promise(what: str, holds: bool, figure: float | str = "") -> Row:
+    """Return a row that passes or fails, and so determines the exit code."""
+    return Row(what, Verdict.HOLDS if holds else Verdict.FAILS, figure)
+
+
+def measured(what: str, figure: float) -> Row:
+    """Return a row that only reports a measurement."""
+    return Row(what, Verdict.MEASURED, figure)
+
+
+def needs(what: str, remedy: str) -> Row:
+    """Return a row that names what this machine lacks for a check, and how to get it."""
+    return Row(f"needs {what}", Verdict.NOT_TRIED, remedy=remedy)
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """The names of the GPUs (`cards`), and the versions of the libraries.
+
+    `has_fp8` says whether the GPUs support FP8 and Transformer Engine is installed, and `has_fp4`
+    says the same of NVFP4 and MXFP8.
+    """
+
+    cards: tuple[str, ...]
+    torch: str
+    megatron: str
+    nccl: tuple[int, ...]
+    has_fp8: bool
+    is_emulated: bool
+    has_fp4: bool = False
+
+    def __str__(self) -> str:
+        libraries = f"torch {self.torch}, megatron-core {self.megatron}"
+        nccl = ".".join(map(str, self.nccl))
+        if self.is_emulated and self.cards[0].startswith("Stub"):
+            return f"No real GPU: {len(self.cards)} stub GPUs; {libraries}, NCCL {nccl}"
+        if self.is_emulated:
+            return f"No real GPU: {len(self.cards)} GPUs and NCCL are emulated on CPUs; {libraries}"
+        return f"{len(self.cards)} x {self.cards[0]}, {libraries}, NCCL {nccl}"
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """One run of all checks. Its files go to `folder`, and `deadline` is a monotonic time."""
+
+    machine: Machine
+    server: ForkServer
+    folder: Path
+    deadline: float
+
+    @property
+    def limit_seconds(self) -> float:
+        """The timeout of the next program, which leaves time for later checks if the program
+        hangs."""
+        return self.limit_for(1)
+
+    def limit_for(self, programs: int) -> float:
+        """Return the timeout of several programs together."""
+        left = self.deadline - time.monotonic()
+        if left < 10:
+            raise OutOfTimeError("No time is left for this check. Increase --seconds.")
+        each = MOST_EMULATED_SECONDS if self.machine.is_emulated else MOST_SECONDS
+        return min(left - 5, programs * each)
+
+    def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
+        """Run `main` like `run_forked`, with the logs in the directory `name`."""
+        logs, limit = self.folder / name, self.limit_seconds
+        return run_forked(self.server, main, size, logs, *arguments, limit_seconds=limit)
+
+
+Check = Callable[[Session], Iterator[Row]]
+
+
+def is_emulated() -> bool:
+    """Return whether this process has emulated GPUs, or the stub GPUs of everstep's tests."""
+    return "EMULATED_GPUS" in os.environ

@@ -1,0 +1,128 @@
+"""Worker processes for checks and benchmarks, forked like everstep's but without its runtime.
+
+The processes come from the same kind of fork server, with the same modules imported. They lead
+their own process groups, and die with the caller. One more process serves a rendezvous store.
+Each rank sends the caller any number of progress lines, and then one result.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from multiprocessing.connection import Connection, wait
+from pathlib import Path
+from typing import Any
+
+from everstep.elastic.agent.spawn import Child, ForkServer
+from everstep.trainer.selftest.commands import RunError, log_tail, progress
+from everstep.trainer.selftest.rendezvous import serve
+
+LOOPBACK = "127.0.0.1"
+STORE_TIMEOUT_SECONDS = 60.0
+
+RankMain = Callable[..., None]
+"""A rank's entry point, called as ``main(connection, rank, size, store_address, *arguments)``."""
+
+
+def run_ranks(main: RankMain, size: int, logs: Path, *arguments: Any) -> list[Any]:
+    """Run `main` on `size` ranks, and return their results by rank.
+
+    Raises RunError if a rank exits without a result.
+    """
+    with rank_server(logs) as server:
+        return run_forked(server, main, size, logs, *arguments)
+
+
+@contextmanager
+def rank_server(logs: Path) -> Iterator[ForkServer]:
+    """Yield a fork server, which imports once and then forks the ranks of any number of runs."""
+    # As in a run of everstep: more threads than cores would slow every rank.
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    logs.mkdir(parents=True, exist_ok=True)
+    with closing(
+        ForkServer(("everstep.trainer.own_loop.step.preload",), logs / "fork_server.log")
+    ) as server:
+        yield server
+
+
+def run_forked(
+    server: ForkServer,
+    main: RankMain,
+    size: int,
+    logs: Path,
+    *arguments: Any,
+    limit_seconds: float = math.inf,
+) -> list[Any]:
+    """Run `main` like `run_ranks`, on ranks that `server` forks.
+
+    Also raises RunError if a result is still missing after `limit_seconds`.
+    """
+    logs.mkdir(parents=True, exist_ok=True)
+    with _started(server, serve, logs / "store.log", LOOPBACK) as store:
+        address = store.connection.recv_bytes().decode()
+        files = [logs / f"rank{rank}.log" for rank in range(size)]
+        children: list[Child] = []
+        try:
+            for rank, log in enumerate(files):
+                children.append(server.start(main, log, rank, size, address, *arguments))
+            return _results(children, files, limit_seconds)
+        finally:
+            for child in children:
+                _end(child)
+
+
+def say(connection: Connection, text: str) -> None:
+    """Send a progress line from a rank to the caller, which prints it."""
+    connection.send(("progress", text))
+
+
+def give(connection: Connection, result: Any) -> None:
+    """Send a rank's result to the caller, and wait until the caller ends the rank.
+
+    The rank stays alive because other ranks may still need to read its last messages.
+    """
+    connection.send(("result", result))
+    with suppress(EOFError, OSError):
+        connection.recv_bytes()
+
+
+@contextmanager
+def _started(server: ForkServer, main: RankMain, log: Path, *arguments: Any) -> Iterator[Child]:
+    child = server.start(main, log, *arguments)
+    try:
+        yield child
+    finally:
+        _end(child)
+
+
+def _end(child: Child) -> None:
+    child.kill()
+    child.join()
+    child.connection.close()
+
+
+def _results(children: list[Child], logs: list[Path], limit_seconds: float) -> list[Any]:
+    deadline = time.monotonic() + limit_seconds
+    results: dict[int, Any] = {}
+    waiting = {child.connection: rank for rank, child in enumerate(children)}
+    while waiting:
+        left = None if math.isinf(deadline) else max(0.0, deadline - time.monotonic())
+        ready = wait(list(waiting), left)
+        if not ready:
+            raise RunError(f"The ranks did not finish within {limit_seconds:g} s.")
+        for connection in ready:
+            assert isinstance(connection, Connection)
+            rank = waiting[connection]
+            try:
+                kind, value = connection.recv()
+            except (EOFError, OSError):
+                raise RunError(f"Rank {rank} failed:\n{log_tail(logs[rank])}") from None
+            if kind == "progress":
+                progress(value)
+            else:
+                results[rank] = value
+                del waiting[connection]
+    return [results[rank] for rank in range(len(children))]
