@@ -14,14 +14,17 @@ route:
 # Suppress the alerts that are consequences of another alert.
 inhibit_rules:
   - source_matchers: [alertname=~"EverstepHalted|EverstepTargetMissing"]
-    target_matchers: [alertname=~"Everstep.+", alertname!~"EverstepHalted|EverstepTargetMissing"]
+    target_matchers:
+      - alertname=~"Everstep.+"
+      - alertname!~"EverstepHalted|EverstepTargetMissing|EverstepNotStarting"
     equal: [cluster, namespace, job]
   - source_matchers: [alertname="EverstepNoLeader"]
     target_matchers: [alertname=~"EverstepNotStepping|EverstepRecoverySlow|EverstepGoodputLow"]
     equal: [cluster, namespace, job]
+  # EverstepNotStepping still pages, because the same outage may have stopped training.
   - source_matchers: [alertname="EverstepFilesNotWritten"]
     target_matchers:
-      - alertname=~"EverstepNotStepping|EverstepGoodputLow|EverstepCheckpointOld|EverstepRecoverySlow"
+      - alertname=~"EverstepGoodputLow|EverstepCheckpointOld|EverstepRecoverySlow"
     equal: [cluster, namespace, job]
   - source_matchers: [alertname=~"EverstepNotStepping|EverstepFilesNotWritten"]
     target_matchers: [alertname="EverstepSnapshotOld"]

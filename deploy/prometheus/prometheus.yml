@@ -6,7 +6,10 @@ alerting:
   alertmanagers: [{static_configs: [{targets: ["127.0.0.1:9093"]}]}]
 scrape_configs:
   - job_name: llama-7b
-    static_configs: [{targets: ["controller0:9400", "controller1:9400"]}] # metrics.port
+    static_configs:
+      - targets: ["controller0:9400", "controller1:9400"] # metrics.port
+        # With this label, EverstepNotStarting notices a job that never serves any metrics.
+        labels: {everstep: controller}
   - job_name: llama-7b-agents
     static_configs: [{targets: ["node0:9401", "node1:9401"]}] # metrics.agent_port
     relabel_configs: [{target_label: job, replacement: llama-7b}]

@@ -13,6 +13,13 @@ tests:
       - {series: 'everstep_phase{job="fires", phase="halted"}', values: '0x9 1 stale'}
       - {series: 'everstep_phase{job="nearly", phase="completed"}', values: '0x9 1 stale'}
       - {series: 'everstep_phase{job="nearly", phase="halted"}', values: '0x10 stale'}
+      # An earlier stage of the job completed on another host.
+      - {series: 'everstep_phase{job="fires", phase="completed", instance="a"}', values: '1 stale'}
+      # The incident's text changed when the job gave up.
+      - {series: 'everstep_last_incident_timestamp_seconds{job="fires", line="A bug. It retries."}', values: '_x8 480 480 stale'}
+      - {series: 'everstep_last_incident_timestamp_seconds{job="fires", line="Bug <b> {{ $x }} 5%."}', values: '_x10 480 stale'}
+      - {series: 'everstep_attention{job="fires", advice="Fix it."}', values: '_x10 1 stale'}
+      - {series: 'everstep_attention{job="fires", namespace="other", advice="Sleep."}', values: '1x20'}
       # This job was restarted, and has another leader.
       - {series: 'everstep_phase{job="again", phase="halted", instance="a"}', values: '0x9 1 stale'}
       - {series: 'everstep_phase{job="again", phase="running", instance="b"}', values: '_x11 1x600'}
@@ -21,6 +28,69 @@ tests:
         eval_time: 15m
         exp_samples: &halts [{labels: '{alertname="EverstepHalted", job="fires"}', value: 1}]
       - {expr: *halted, eval_time: 8h, exp_samples: *halts}
+    alert_rule_test:
+      - alertname: EverstepHalted
+        eval_time: 8h
+        exp_alerts:
+          - exp_labels: {job: fires, severity: critical}
+            exp_annotations:
+              summary: fires stopped before its last step
+              runbook: Section EverstepHalted of everstep's docs/runbook.md
+              description: |-
+                The job cannot continue by itself.
+                Latest incident: Bug <b> {{ $x }} 5%.
+                Action: Fix it.
+
+  - name: EverstepNotResumed
+    interval: 1m
+    input_series:
+      - {series: 'everstep_phase{job="fires", phase="saved"}', values: '0x9 1 stale'}
+      - {series: 'everstep_phase{job="killed", phase="running"}', values: '1x10 stale'}
+      - {series: 'everstep_phase{job="idle", phase="interrupted"}', values: '0x9 1x100'}
+      # A user stopped this job, but that was an earlier start on another host.
+      - {series: 'everstep_stopped_by_user{job="fires", instance="a"}', values: '1 stale'}
+      - {series: 'everstep_stopped_by_user{job="fires", instance="b"}', values: '_ 0x9 stale'}
+      # This job waited in the queue, and then completed on another host.
+      - {series: 'everstep_phase{job="nearly", phase="running", instance="a"}', values: '1x9 0 stale'}
+      - {series: 'everstep_phase{job="nearly", phase="running", instance="b"}', values: '_x60 1x5 0 stale'}
+      - {series: 'everstep_phase{job="nearly", phase="saved", instance="a"}', values: '0x9 1 stale'}
+      - {series: 'everstep_phase{job="nearly", phase="completed", instance="b"}', values: '_x60 0x5 1 stale'}
+      - {series: 'everstep_phase{job="stopped", phase="saved"}', values: '0x9 1 stale'}
+      - {series: 'everstep_stopped_by_user{job="stopped"}', values: '0x9 1 stale'}
+      - {series: 'everstep_phase{job="halted", phase="halted"}', values: '0x9 1 stale'}
+    promql_expr_test:
+      - expr: sum by (job) (max_over_time(ALERTS{alertstate="firing", alertname="EverstepNotResumed"}[3h]))
+        eval_time: 130m
+        exp_samples:
+          - {labels: '{job="fires"}', value: 1}
+          - {labels: '{job="idle"}', value: 1}
+          - {labels: '{job="killed"}', value: 1}
+
+  - name: EverstepNotStarting
+    interval: 1m
+    input_series:
+      # This job's controller is restarted while it waits.
+      - {series: 'everstep_phase{job="fires", phase="starting"}', values: '1x20 stale _ 1x20'}
+      - {series: 'everstep_waiting_for_agents{job="queued"}', values: '1x40'}
+      - {series: 'up{job="unseen", everstep="controller"}', values: '0x40'}
+      - {series: 'up{job="database"}', values: '0x40'}
+      - {series: 'everstep_waiting_for_agents{job="nearly"}', values: '1x27 stale'}
+      - {series: 'everstep_phase{job="nearly", phase="running"}', values: '_x29 1x20'}
+      - {series: 'up{job="completed", everstep="controller"}', values: '1 0x40'}
+      - {series: 'everstep_leader{job="completed"}', values: '1 stale'}
+      # Both jobs were stopped. One had a controller evicted, and the other got a wrong flag.
+      - {series: 'everstep_stopped_by_user{job="stopped"}', values: '1 stale'}
+      - {series: 'everstep_waiting_for_agents{job="stopped"}', values: '_ 1x40'}
+      - {series: 'everstep_stopped_by_user{job="refused"}', values: '1 stale'}
+      - {series: 'everstep_waiting_for_agents{job="refused", problem="--wieght"}', values: '_ 1x40'}
+    promql_expr_test:
+      - expr: sum by (job) (max_over_time(ALERTS{alertstate="firing", alertname="EverstepNotStarting"}[1h]))
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{job="fires"}', value: 1}
+          - {labels: '{job="queued"}', value: 1}
+          - {labels: '{job="refused"}', value: 1}
+          - {labels: '{job="unseen"}', value: 1}
 
   - name: EverstepNotStepping
     interval: 1m
@@ -347,12 +417,18 @@ tests:
   - name: EverstepHang
     interval: 1m
     input_series:
-      - {series: 'everstep_last_hang_timestamp_seconds{job="fires", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_attention{job="fires"}', values: '1x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="hang", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="xid", line="node0/1"}', values: '500x20'}
+      - {series: 'everstep_last_hang_timestamp_seconds{job="fires", line="the same hang"}', values: '500x20'}
+      - {series: 'everstep_last_hang_timestamp_seconds{job="older", line="node1/2"}', values: '500x20'}
       - {series: 'everstep_last_hang_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
     promql_expr_test:
       - expr: sum by (job, line) (ALERTS{alertstate="firing", alertname="EverstepHang"})
         eval_time: 12m
-        exp_samples: [{labels: '{job="fires", line="node1/2"}', value: 1}]
+        exp_samples:
+          - {labels: '{job="fires", line="node1/2"}', value: 1}
+          - {labels: '{job="older", line="node1/2"}', value: 1}
 
   - name: EverstepFailure
     interval: 1m

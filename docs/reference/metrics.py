@@ -10,6 +10,7 @@ from prometheus_client import Metric
 from docs.reference.text import DOCS, blocks, general, note, table
 from everstep.elastic.agent.agent import Agent, AgentStats
 from everstep.elastic.agent.machine import DeviceState, State
+from everstep.elastic.launch.metrics import WaitingPage
 from everstep.elastic.metrics.agent_metrics import StoreProbe
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.page import JobFeed, ProcessPage
@@ -91,7 +92,7 @@ def families() -> list[Metric]:
     feed = JobFeed(DOCS, job)
     feed.has_read = True
     served = ProcessPage(lambda: 4.0, lambda: False, feed, lambda: True, [agent], store)
-    return list(served.collect())
+    return [*served.collect(), *WaitingPage("").collect()]
 
 
 def series() -> Iterator[tuple[str, list[str], str]]:

@@ -181,8 +181,11 @@ monitoring:
   operator: auto
   # -- Create a PodMonitor if the cluster has the operator.
   podMonitor: true
-  # -- Create a PrometheusRule with the alerts if the cluster has the operator.
+  # -- Create a PrometheusRule with this release's alerts if the cluster has the operator.
   rules: true
+  # -- URL at which your team reads docs/runbook.md. Each alert's runbook_url then links to its
+  # section.
+  runbookUrl: ""
   # -- Create ConfigMaps with the dashboards, for Grafana's sidecar.
   dashboards: false
   # -- Labels by which Prometheus and Grafana select the PodMonitor, the PrometheusRule and the

@@ -34,7 +34,13 @@ metadata:
     {{- with .Values.monitoring.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-spec: {{- .Files.Get "files/rules.yml" | nindent 2 }}
+{{- $rules := .Files.Get "files/rules.yml" | replace "@NAMESPACE@" .Release.Namespace | replace "@JOB@" $name | fromYaml }}
+{{- with $url := .Values.monitoring.runbookUrl }}
+{{- range (last $rules.groups).rules }}
+{{- $_ := set .annotations "runbook_url" (printf "%s#%s" $url (lower .alert)) }}
+{{- end }}
+{{- end }}
+spec: {{- toYaml $rules | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboards }}
 {{- range $path, $_ := .Files.Glob "files/*.json" }}

@@ -18,8 +18,10 @@ import pytest
 import yaml
 from observe_queries import filled
 
+from deploy.alerts import Thresholds, alerts
 from deploy.dashboards import expressions
-from deploy.rules import Thresholds, alerts, recording_rules
+from deploy.queries import Jobs
+from deploy.rules import recording_rules
 from everstep.elastic.run_files.lines import read_lines, read_summary
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.jobs.launcher import EVERSTEP, FOUR_WORKERS, Launch, launch, pause
@@ -155,9 +157,9 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         seconds = prometheus.number(f"sum({last_read})", after + 60)
         assert seconds == pytest.approx(journal[-1]["at"] - journal[0]["at"], rel=0.01)
 
-        asked = [*(expression for _, expression in recording_rules("")), *expressions()]
+        asked = [*(expression for _, expression in recording_rules(Jobs())), *expressions()]
         empty = [each for each in asked if not prometheus.query(filled(each), last_commit)]
-        for alert in alerts("", Thresholds()):
+        for alert in alerts(Jobs(), Thresholds()):
             prometheus.query(alert.expression, last_commit)
         print(f"{len(asked)} expressions run, {len(empty)} empty: {empty}")
         # A job on CPUs has no peak memory of GPUs, and only Megatron's loop has the others.

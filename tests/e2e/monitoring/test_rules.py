@@ -12,16 +12,18 @@ import pytest
 import yaml
 from observe_queries import exported, filled
 
+from deploy.alerts import Thresholds, alerts
 from deploy.dashboards import BOARDS, build, expressions
-from deploy.rules import Thresholds, alerts, recording_rules, rule_file
+from deploy.queries import Jobs
+from deploy.rules import recording_rules, rule_file
 from tests.e2e.monitoring.conftest import program
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PROMETHEUS = DEPLOY / "prometheus"
-NAMES = [alert.name for alert in alerts("", Thresholds())]
+NAMES = [alert.name for alert in alerts(Jobs(), Thresholds())]
 ADDED = {"cluster", "namespace", "job"}
 """Labels that Prometheus adds."""
-RECORDED = [name for name, _ in recording_rules("")]
+RECORDED = [name for name, _ in recording_rules(Jobs())]
 
 
 def run(*command: str | Path) -> None:
@@ -31,7 +33,7 @@ def run(*command: str | Path) -> None:
 
 def test_rules_are_valid_and_those_that_are_kept() -> None:
     kept = yaml.safe_load((PROMETHEUS / "rules.yml").read_text())
-    assert kept == rule_file("", Thresholds(), "docs/runbook.md"), "python -m deploy.rules"
+    assert kept == yaml.safe_load(rule_file(Jobs(), Thresholds())), "python -m deploy.rules"
     run(program("promtool"), "check", "rules", PROMETHEUS / "rules.yml")
 
 
@@ -90,8 +92,8 @@ def selectors(expression: object) -> Iterator[promql_parser.VectorSelector]:
 
 
 def all_expressions() -> list[str]:
-    ruled = [expression for _, expression in recording_rules("")]
-    return [*ruled, *(alert.expression for alert in alerts("", Thresholds())), *expressions()]
+    ruled = [expression for _, expression in recording_rules(Jobs())]
+    return [*ruled, *(alert.expression for alert in alerts(Jobs(), Thresholds())), *expressions()]
 
 
 def _family(name: str) -> str:
@@ -100,10 +102,11 @@ def _family(name: str) -> str:
 
 def test_queries_name_only_what_is_exported_and_all_of_that_is_used() -> None:
     known = exported()
-    used: set[str] = set()
+    texts = " ".join(alert.description for alert in alerts(Jobs(), Thresholds()))
+    used = set(re.findall(r"everstep_\w+", texts))
     for expression in all_expressions():
         for selector in selectors(promql_parser.parse(filled(expression))):
-            if selector.name in RECORDED:
+            if selector.name in (*RECORDED, "up"):
                 continue
             assert selector.name in known, f"{selector.name} in {expression}"
             used.add(selector.name)
@@ -114,6 +117,18 @@ def test_queries_name_only_what_is_exported_and_all_of_that_is_used() -> None:
         }
         assert grouped <= ADDED.union(*known.values()), f"{grouped} in {expression}"
     assert {_family(name) for name in known} == {_family(name) for name in used}
+
+
+def test_a_selector_applies_to_recorded_series_as_far_as_they_have_its_labels() -> None:
+    jobs = Jobs('team="a,job=\'b\'", job=~"c|d"')
+    for expression in (
+        *(expression for _, expression in recording_rules(jobs)),
+        *(alert.expression for alert in alerts(jobs, Thresholds())),
+    ):
+        for selector in selectors(promql_parser.parse(expression)):
+            values = {matcher.name: matcher.value for matcher in selector.matchers.matchers}
+            assert values["job"] == "c|d", expression
+            assert ("team" in values) == (selector.name not in RECORDED), expression
 
 
 def test_a_query_with_a_misspelt_name_is_found() -> None:

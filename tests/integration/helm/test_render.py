@@ -25,7 +25,7 @@ from charts import (
     validate,
 )
 
-from deploy.chart import readme, schema
+from deploy.chart import readme, rules, schema
 from everstep.elastic.config.health import HealthConfig
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
@@ -217,6 +217,24 @@ def test_what_cannot_work_is_refused_with_the_remedy(changes: Any, message: str)
         render(merged(CPU, changes))
 
 
+def test_a_release_name_with_a_dot_is_refused() -> None:
+    with pytest.raises(CommandFailed, match="Choose a name such as llama-3-1"):
+        render(CPU, "llama-3.1")
+
+
+def test_the_manuals_values_for_nvl72_claim_the_channel_of_its_compute_domain() -> None:
+    section = (CHART.parents[1] / "docs/kubernetes.md").read_text().partition("## NVL72")[2]
+    domain, values = map(yaml.safe_load, re.findall(r"```yaml\n(.*?)```", section, re.DOTALL)[:2])
+    agents = find(objects(example("values-megatron") | values), "StatefulSet", "-agent")
+    validate(agents, "1.34")
+    (pod,) = pods([agents])
+    (claim,), resources = pod["resourceClaims"], pod["containers"][0]["resources"]
+    template = domain["spec"]["channel"]["resourceClaimTemplate"]
+    assert claim["resourceClaimTemplateName"] == template["name"]
+    assert resources["claims"] == [{"name": claim["name"]}]
+    assert resources["limits"]["nvidia.com/gpu"] == 8
+
+
 def test_a_job_with_a_range_gets_further_pods_and_keeps_its_configuration() -> None:
     ranged = merged(
         CPU, {"job": {"parallel": {"max_replicas": 2 * CPU["job"]["parallel"]["replicas"]}}}
@@ -239,6 +257,7 @@ def test_schema_and_readme_are_what_the_program_says() -> None:
 
     assert json.loads((CHART / "values.schema.json").read_text()) == schema()
     assert (CHART / "README.md").read_text() == readme()
+    assert (CHART / "files/rules.yml").read_text() == rules()
 
 
 def test_the_linter_finds_nothing() -> None:
