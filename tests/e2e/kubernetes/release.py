@@ -1,4 +1,4 @@
-"""Operates the release run1 with the commands of docs/kubernetes.md, and follows its job."""
+"""Operates the release run1 with the commands of the manual, and follows its job."""
 
 import json
 import re
@@ -13,7 +13,9 @@ from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import job_status
 from tests.integration.helm.charts import CHART
 
-MANUAL = (CHART.parents[1] / "docs/kubernetes.md").read_text()
+MANUAL = "".join(
+    (CHART.parents[1] / f"docs/{page}.md").read_text() for page in ("kubernetes", "runbook")
+)
 FIRST_VALUES = yaml.safe_load(re.search(r"```yaml\n(.*?)```", MANUAL, re.DOTALL)[1])
 WAIT_SECONDS = 600
 POLL_SECONDS = 0.3
