@@ -9,8 +9,8 @@ from pathlib import Path
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.launch.refusals import Refusal, is_job_refused, record_refusal
-from everstep.elastic.launch.stored_job import ASKED
 from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.store.open import open_store
 from everstep.trainer.config.file import ConfigError
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line

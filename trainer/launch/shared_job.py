@@ -64,11 +64,13 @@ def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
     )
 
     def show(problem: str) -> None:
-        if problem != page.problem:
-            page.problem = problem
+        if not problem:
+            # The note may be from an earlier start.
+            note_not_started(run_dir, "")
+        elif problem != page.problem:
             note_not_started(run_dir, problem)
-            if problem:
-                notify(problem)
+            notify(problem)
+        page.problem = problem
 
     async def wait() -> dict[str, Any]:
         async with reached(short.store, Path(os.devnull), notify) as store:

@@ -71,8 +71,18 @@ def start_again(job):
     job.wait_for_steps(1)
 
 
-def test_a_misspelled_flag_fails_the_job_after_three_pods(job):
+def test_the_status_says_why_no_pod_is_scheduled(job):
+    for node in job.kubelet.nodes:
+        job.kubelet.set_gpus(node, 0)
     job.run(INSTALL)
+    job.wait_until(lambda: "Insufficient nvidia.com/gpu" in why_not_started(job.run_dir))
+    status = job.printed_status()
+    assert status["attention"]["urgency"] == "now" and "Insufficient" in json.dumps(status)
+
+
+def test_a_misspelled_flag_fails_the_job_after_three_pods(job):
+    for node in job.kubelet.nodes:
+        job.kubelet.set_gpus(node, 1)
     assert end_of(job) == ("Failed", [2, 5, 5])
     job.wait_until(lambda: "--wieght-decay" in why_not_started(job.run_dir))
     (controller,) = job.kubelet.containers("run1-controller")

@@ -6,14 +6,17 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
+import yaml
+from typer.testing import CliRunner
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.launch.refusals import describe_refusals, read_refusals
-from everstep.elastic.launch.stored_job import ASKED
 from everstep.elastic.protocol.keys import agent_key
 from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.run_files.not_started import NOTE, note_not_started, why_not_started
 from everstep.elastic.store.memory import MemoryStore
+from everstep.trainer.cli.main import app
 from everstep.trainer.launch import agent_exit
 from everstep.trainer.launch.job_file import JobFile
 
@@ -63,6 +66,18 @@ def rounds_until_given_up(nodes, error):
 )
 def test_a_job_is_given_up_only_if_most_nodes_keep_refusing_it(store, nodes, error, rounds):
     assert rounds_until_given_up(range(nodes), error) == rounds
+
+
+@pytest.mark.parametrize(
+    ("option", "codes"), [("--drained-exit-code=75", [5, 5, 2]), ("--linger", [2, 2, 2])]
+)
+def test_an_agent_with_an_invalid_job_file_reports_it(store, option, codes, tmp_path, monkeypatch):
+    monkeypatch.setattr("everstep.trainer.launch.roles.outlive_terminal", lambda: None)
+    path = tmp_path / "job.yaml"
+    path.write_text(yaml.safe_dump({"job": "run1", "store": STORE, "helth": {}}))
+    command = ["agent", str(path), "--node=0", option]
+    assert [CliRunner().invoke(app, command).exit_code for _ in codes] == codes
+    assert "helth" in describe_refusals(asyncio.run(read_refusals(store, "run1")))
 
 
 def test_refused_nodes_never_end_a_job_that_has_an_agent(store):
