@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from everstep.trainer.cli.options import load_job, refuse, refusing
+from everstep.trainer.config.frozen_notes import FROZEN
 
 
 class Loop(StrEnum):
@@ -28,21 +29,32 @@ def demo(
     ] = Path("runs"),
     loop: Annotated[
         Loop | None,
-        typer.Option(help="Show this training loop, or refuse if that is impossible."),
+        typer.Option(
+            help="Show this training loop, or refuse if that is impossible.", rich_help_panel=FROZEN
+        ),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(help="The job file.", show_default="a small GPT on 8 workers")
+        Path | None,
+        typer.Option(
+            help="The job file.", show_default="a small GPT on 8 workers", rich_help_panel=FROZEN
+        ),
     ] = None,
     faults: Annotated[
         Path | None,
         typer.Option(
             help="A YAML file with the faults to inject.",
             show_default="a worker is killed, and its device returns",
+            rich_help_panel=FROZEN,
         ),
     ] = None,
     overrides: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="KEY=VALUE", help="Override a setting of the job file."),
+        typer.Option(
+            "--set",
+            metavar="KEY=VALUE",
+            help="Override a setting of the job file.",
+            rich_help_panel=FROZEN,
+        ),
     ] = None,
 ) -> None:
     """Train a tiny Megatron job through failures, and compare its losses with torchrun's.

@@ -12,7 +12,6 @@ from urllib.request import urlopen
 
 import pytest
 import yaml
-from tests.emulator.build import ROOT
 
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.elastic.store.private_etcd import PrivateEtcd
@@ -20,6 +19,7 @@ from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.programs import CommandFailed
 from tests.e2e.kubernetes.release import FIRST_VALUES, Release
 from tests.e2e.kubernetes.test_megatron_on_kube import EXAMPLE, INSTALL, TIMEOUT, UPGRADE, gpus_of
+from tests.emulator import ROOT
 from tests.gpu.conftest import _gpus  # noqa: F401
 
 STOP = "kubectl exec deploy/run1-controller -- everstep stop /etc/everstep/job.yaml --save"
