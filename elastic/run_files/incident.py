@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -73,7 +74,7 @@ class Incident(msgspec.Struct, kw_only=True):
     def __str__(self) -> str:
         sentences = [self.headline]
         if self.others:
-            named = [on_host(*other) for other in list(self.others.items())[:NAMED_OTHERS]]
+            named = [on_host(*other) for other in islice(self.others.items(), NAMED_OTHERS)]
             more = len(self.others) - len(named)
             sentences.append(f"It also hit {', '.join(named)}{f' and {more} more' * bool(more)}.")
         if self.times > 1:

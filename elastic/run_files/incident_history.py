@@ -60,6 +60,8 @@ Sign = (
 )
 """The journal entries that say that something went wrong."""
 KEPT: Final = 64
+TOGETHER_SECONDS: Final = 10.0
+"""The time within which like warnings, as of all GPUs behind a switch, are one incident."""
 OF_PROCESSES: Final = (FaultKind.PROCESS_EXIT, FaultKind.HEARTBEAT_LOST, FaultKind.HANG)
 """The kinds of failure that do not prove a fault of the hardware."""
 _RESPONSES: Final[dict[str, str]] = {
@@ -267,6 +269,8 @@ class IncidentHistory:
                     case.generation = plan.generation
         else:
             for incident in self._respond(_RESPONSES.get(plan.action, "halted")):
+                if incident.times > 1 and plan.action == Action.CONTINUE:
+                    incident.response = "kept trying"
                 if self.sees_steps:
                     incident.repeated_steps += _repeated_steps(incident, plan)
         self._generation = plan.generation
@@ -345,6 +349,8 @@ def _is_same(case: _Case, new: _Case) -> bool:
     old, found = case.incident, new.incident
     if found.stopped_training and _has_stopped(case, new.generation):
         return True
+    if not (old.stopped_training or found.stopped_training or found.kind == SAVE):
+        return found.kind == old.kind and abs(found.at - old.at) < TOGETHER_SECONDS
     # A lost node has an entry for each of its workers, including the idle ones.
     is_of_node = found.kind == old.kind == FaultKind.NODE_LOST and found.device == old.device
     return is_of_node and case.generation == new.generation
@@ -370,7 +376,7 @@ def _merge(case: _Case, new: _Case) -> None:
     if found.stopped_training and not old.stopped_training:
         old.stopped_training, old.response, case.generation = True, "", new.generation
         old.at, old.step = found.at, found.step
-    places = {it.device: it.host for it in (old, found) if it.device} | old.others | found.others
+    old.others |= {it.device: it.host for it in (old, found) if it.device} | found.others
     is_elsewhere = found.device not in (None, old.device)
     if new.weight > case.weight:
         case.weight, old.kind = new.weight, found.kind
@@ -386,7 +392,7 @@ def _merge(case: _Case, new: _Case) -> None:
         old.step = found.step
     if old.times == 1 and found.stopped_training:
         old.at = min(old.at, found.at)
-    old.others = {device: host for device, host in places.items() if device != old.device}
+    old.others.pop(old.device or "", None)
 
 
 def _repeated_steps(incident: Incident, plan: PlanEntry) -> int:

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.time_breakdown import RECOVERING, State, TimeBreakdown
@@ -60,12 +61,11 @@ def restart_cost(
 ) -> RestartCost | None:
     """Compare the run with a restarting job, or return None if no failure has stopped the run.
 
-    `seconds` are the current totals of `time_breakdown`. Only the starts, plans and checkpoints
-    among the journal `entries` are read. `stalls` are the seconds for which each save blocked
-    training.
+    `seconds` are the current totals of `time_breakdown`. Only the starts, plans, failed attempts
+    and checkpoints among the journal `entries` are read. `stalls` are the seconds for which each
+    save blocked training.
     """
-    # Failures that one recovery handled need one restart.
-    failed = [recovery for recovery in time_breakdown.recoveries if recovery.failures]
+    failed = sorted(_interruptions(time_breakdown, entries))
     productive, wall = seconds[State.PRODUCTIVE], sum(seconds.values())
     if not failed or productive <= 0:
         return None
@@ -88,9 +88,7 @@ def restart_cost(
         saves += (stall or 0.0) * productive / interval if interval else 0.0
     detection = down = lost = 0.0
     training_since = starts[0][0] + startup
-    for recovery in failed:
-        noticed = min(failure.detected_at for failure in recovery.failures)
-        failed_at = noticed - recovery.seconds[State.DETECT]
+    for noticed, failed_at in failed:
         # A failure during or soon after a restart cannot lose more work than was done since.
         lost += min(interval / 2, max(0.0, failed_at - training_since))
         detection += max(0.0, noticed - max(failed_at, training_since))
@@ -115,6 +113,25 @@ def restart_cost(
         interval=interval,
         is_own_interval=bool(gaps),
     )
+
+
+def _interruptions(
+    time_breakdown: TimeBreakdown, entries: Sequence[JournalEntry]
+) -> Iterator[tuple[float, float]]:
+    """Yield when each cause of a restart was noticed, and when it happened."""
+    handled = set()
+    for recovery in time_breakdown.recoveries:
+        # Failures that one recovery handled need one restart.
+        if recovery.failures:
+            noticed = min(failure.detected_at for failure in recovery.failures)
+            handled |= {failure.generation for failure in recovery.failures}
+            yield noticed, noticed - recovery.seconds[State.DETECT]
+    # An exception or a deadlock needs one too, although no worker has failed.
+    plans = (entry for entry in entries if isinstance(entry, PlanEntry) and not entry.saves_first)
+    last = max((plan.generation for plan in plans), default=0)
+    for attempt in (entry for entry in entries if isinstance(entry, AttemptFailedEntry)):
+        if attempt.generation < last and attempt.generation not in handled:
+            yield attempt.detected_at, attempt.detected_at
 
 
 def _starts(entries: Sequence[JournalEntry]) -> Iterator[tuple[float, list[CheckpointEntry]]]:

@@ -131,7 +131,7 @@ def _step_chart(
     first = min(point.step for point in (*own[:1], *beneath[:1]))
     last = max(first + 1, *(point.step for point in (*own[-1:], *beneath[-1:])))
     # The step that halted a job has no value.
-    last = max([last, *(band.last for band in bands)])
+    last = max([last, *failures[-1:], *(band.last for band in bands)])
 
     def x(step: float) -> float:
         return LEFT + (WIDTH - LEFT - RIGHT) * max(0, step - first) / (last - first)

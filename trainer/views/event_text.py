@@ -183,17 +183,26 @@ class Narrator:
         self._loop = loop
         self.history = IncidentHistory(loop, sees_steps=loop != RESTARTS)
         self._headline = ""
-        self._repeats_from: int | None = None
+        self._plan: PlanEntry | None = None
+        self._explained_step = -1
 
     def tell(self, entry: JournalEntry) -> str | None:
         """Return the lines for the next entry, or None if it has none."""
         lines = [f"Incident: {incident}" for incident in self.history.add(entry)]
         own = self._of_sign(entry) if isinstance(entry, Sign) else describe(entry, self._loop)
-        if isinstance(entry, PlanEntry) and self._loop == "megatron":
-            self._repeats_from = entry.resume_step if entry.redone or entry.lost_steps else None
-        elif isinstance(entry, RunningEntry) and self._repeats_from is not None:
-            own = f"{own} {AVERAGED_LOSS.format(first=self._repeats_from + 1)}"
+        if isinstance(entry, PlanEntry):
+            self._plan = entry
+        elif isinstance(entry, RunningEntry) and (note := self._note_on_losses()):
+            own = f"{own} {note}"
         return "\n".join(filter(None, (own, *lines))) or None
+
+    def _note_on_losses(self) -> str | None:
+        """Explain Megatron's log if the plan repeats iterations, once for a series of attempts."""
+        plan = self._plan
+        if self._loop != "megatron" or plan is None or not (plan.redone or plan.lost_steps):
+            return None
+        is_new, self._explained_step = plan.resume_step != self._explained_step, plan.resume_step
+        return AVERAGED_LOSS.format(first=plan.resume_step + 1) if is_new else None
 
     def _of_sign(self, sign: Sign) -> str | None:
         headline = self.history.alone(sign).headline

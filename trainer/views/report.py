@@ -21,6 +21,7 @@ from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordin
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
@@ -65,7 +66,10 @@ from everstep.trainer.views.spikes_text import batch_names, rollback_of
 from everstep.trainer.views.status import open_run, status_now
 from everstep.trainer.views.status_rows import protection_of
 
-NO_WORK = '<p class="dim">The table shows the time without training, by recovery phase.</p>'
+NO_WORK = (
+    '<p class="dim">The table shows the time without training, by recovery phase. An incident '
+    "with several attempts also includes their wasted training.</p>"
+)
 BANDS = '<p class="dim">Amber bands mark spikes and NaNs, and gray ones skipped iterations.</p>'
 MOST_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
@@ -144,7 +148,7 @@ CAUSES = (
     "checkpoint saves",
 )
 """The labels of the causes of lost time, in the order of the fields of `Cost`."""
-KEPT = PlanEntry | RestartEntry | StartEntry | CheckpointEntry | RanksKeptEntry
+KEPT = PlanEntry | RestartEntry | StartEntry | CheckpointEntry | RanksKeptEntry | AttemptFailedEntry
 
 
 @dataclass(slots=True)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.store.job_clock import HostClocks
 from everstep.trainer.views.report import report
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.e2e.kubernetes.release import FIRST_VALUES, WAIT_SECONDS, Release
@@ -122,7 +123,8 @@ def test_panels_metrics_log_and_report_agree_with_the_status(job, tmp_path):
         assert check_panels(prometheus, job.printed_status, WAIT_SECONDS)["Step"] > 0
         incident = job.printed_status()["incidents"][-1]
         labels = f'host="{incident["host"]}", line="{incident["line"]}"'
-        job.wait_until(lambda: prometheus.query(f"everstep_incident_timestamp_seconds{{{labels}}}"))
+        series = f"everstep_incident_timestamp_seconds{{{labels}}}"
+        job.wait_until(lambda: prometheus.query(series, HostClocks("").wall()))
     assert "continued at reduced TP. Training resumed after" in incident["line"]
     assert incident["line"] in job.kubelet.logs("run1-controller")
     assert incident["line"] in unescape(report(job.run_dir))

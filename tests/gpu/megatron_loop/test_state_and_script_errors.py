@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.views.report import report
 from tests.gpu.megatron_loop.disturbances import spoil_while_training
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
@@ -55,6 +56,9 @@ def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeyp
     assert not job.entries("failure") and not job.entries("quarantined")
     assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
     assert [line["step"] for line in job.run.steps] == [0, 1, 2]
+    page = report(job.run.directory)
+    assert "Fix the error in the script" in page and "2 times in a row. The job halted" in page
+    assert "The job needs 1 restart" in page
 
 
 @pytest.mark.parametrize(

@@ -94,6 +94,12 @@ def test_a_warning_and_the_exit_that_follows_are_one_incident():
     assert "ECC errors. The job restarted" in rows["incident"] and "earlier" not in rows
 
 
+def test_a_burst_of_warnings_does_not_displace_the_failure():
+    burst = [failure(101, f"node0/{n}", "nvlink", member=None, placed=False) for n in range(72)]
+    rows = shown(*BEGUN, XID, *burst)
+    assert "and 68 more" in rows["incident"] and "XID 79" in rows["earlier"]
+
+
 def test_the_iteration_is_the_workers_own_if_the_controller_lags():
     rows = shown(*BEGUN, failure(100, "node1/0", worker_step=11), *recovered(102, 2))
     assert "iteration 12:" in rows["incident"] and "repeated 4 iterations" in rows["incident"]
