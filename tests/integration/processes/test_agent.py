@@ -232,9 +232,11 @@ def test_a_death_is_reported_before_the_answers_that_no_longer_wait_for_it(tmp_p
         first, second = node.devices
         await node.received(first)
         node.spawner.workers[first].send(answer(Member(first, 1)))
+        node.spawner.workers[second].send(last := heartbeat(node, 1, None))
         node.spawner.workers[second].kill()
         failed = await node.written(lambda m: isinstance(m, Failed))
         assert failed.failure.kind is FaultKind.PROCESS_EXIT and failed.failure.device == second
+        assert failed.worker_step == last.heartbeat.current.step
         report = await node.written(lambda m: isinstance(m, NodeReport) and bool(m.workers))
         assert report.workers == (answer(Member(first, 1)),)
         record = await node.written(lambda m: isinstance(m, AgentRecord) and len(m.ready) == 2)
