@@ -130,9 +130,8 @@ def more_starts(it):
 
 
 def full_checkpoints(_):
-    """**Checkpoints always have the whole state**, despite `--no-save-optim` or `--no-save-rng`.
-    Snapshots replace local checkpoints and Megatron's own fault tolerance. Each start names the
-    flags that it overrules."""
+    """**Checkpoints always have the whole state**, despite `--no-save-optim` or `--no-save-rng`. A
+    few [other flags](torchrun.md#flags-and-variables) are switched off too."""
 
 
 def missing_switches(_):
