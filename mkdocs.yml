@@ -106,6 +106,7 @@ nav:
       - own-loop/checkpoints.md
       - own-loop/failures.md
       - own-loop/operations.md
+      - own-loop/gpus.md
       - own-loop/clusters.md
       - own-loop/weights.md
       - own-loop/settings.md

@@ -1,5 +1,5 @@
 # A small GPT with TP=4 and DP=2. Eight CPU workers on this machine simulate two nodes.
-# Run it with `everstep demo`.
+# Run it with `everstep demo --loop everstep`.
 job: demo
 
 cluster:

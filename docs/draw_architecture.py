@@ -37,21 +37,23 @@ class Box(NamedTuple):
 
 BOXES: Mapping[str, Box] = {
     "trainer.cli": Box(2.6, 0, "commands"),
-    "trainer.operations": Box(1.2, 1, "scale, chaos, profile"),
-    "trainer.verify": Box(4, 1, "beside torchrun"),
-    "trainer.views": Box(1.1, 3, "status, reports"),
-    "trainer.inspection": Box(2.6, 1, "checks of a script"),
-    "trainer.launch": Box(1.8, 2, "preparing a run"),
-    "trainer.own_loop": Box(2.5, 3, "everstep's loop, frozen"),
-    "trainer.megatron_loop": Box(3, 5, "see the last panel"),
-    "trainer.weights": Box(1.8, 4, "import and export"),
-    "trainer.numerics": Box(1, 6, "spikes, culprits"),
-    "trainer.burn_in": Box(2.2, 6, "GPU tests"),
-    "trainer.process": Box(3.4, 6, "GPU and errors"),
-    "trainer.model": Box(1.6, 7, "providers, metadata"),
-    "trainer.script": Box(1.6, 8, "user scripts"),
-    "trainer.data": Box(1.6, 9, "corpus, samples"),
-    "trainer.config": Box(2.5, 10, "a run's settings"),
+    "trainer.selftest": Box(2.6, 1, "demo, GPU check"),
+    "trainer.emulator": Box(0, 2, "emulated GPUs"),
+    "trainer.operations": Box(1.2, 2, "scale, chaos, profile"),
+    "trainer.verify": Box(4, 2, "beside torchrun"),
+    "trainer.views": Box(1.1, 4, "status, reports"),
+    "trainer.inspection": Box(2.6, 2, "checks of a script"),
+    "trainer.launch": Box(1.8, 3, "preparing a run"),
+    "trainer.own_loop": Box(2.5, 4, "everstep's loop, frozen"),
+    "trainer.megatron_loop": Box(3, 6, "see the last panel"),
+    "trainer.weights": Box(1.8, 5, "import and export"),
+    "trainer.numerics": Box(1, 7, "spikes, culprits"),
+    "trainer.burn_in": Box(2.2, 7, "GPU tests"),
+    "trainer.process": Box(3.4, 7, "GPU and errors"),
+    "trainer.model": Box(1.6, 8, "providers, metadata"),
+    "trainer.script": Box(1.6, 9, "user scripts"),
+    "trainer.data": Box(1.6, 10, "corpus, samples"),
+    "trainer.config": Box(2.5, 11, "a run's settings"),
     "elastic.allocation": Box(1.6, 0, "Slurm, torchrun"),
     "elastic.launch": Box(1.6, 1, "a run's processes"),
     "elastic.metrics": Box(1.6, 2, "Prometheus, W&B"),
@@ -117,11 +119,11 @@ def _height(rows: float) -> float:
 
 _FULL = WIDTH - 2 * MARGIN
 _TOP = 84
-_MIDDLE = _TOP + _height(11) + GAP
+_MIDDLE = _TOP + _height(12) + GAP
 _BOTTOM = _MIDDLE + _height(10) + GAP
 _HEALTH = BOX_WIDTH + 2 * PADDING
 PANELS = {
-    "trainer": Panel(MARGIN, _TOP, _FULL, _height(11), 40),
+    "trainer": Panel(MARGIN, _TOP, _FULL, _height(12), 40),
     "elastic": Panel(MARGIN, _MIDDLE, _FULL, _height(10), 40),
     "health": Panel(MARGIN, _BOTTOM, _HEALTH, _height(2), 40),
     "ntp": Panel(MARGIN + _HEALTH + 12, _BOTTOM, _FULL - _HEALTH - 12, _height(2), 540),

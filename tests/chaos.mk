@@ -77,7 +77,7 @@ PYTEST_IN_PAIRS = $(PYTEST) -n 2 --dist loadfile
 
 chaos-own-loop-jobs: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests/e2e/jobs
-	$(MAKE) test-installed INSTALLED_COMMAND=demo
+	$(MAKE) test-installed INSTALLED_COMMAND='demo --loop everstep'
 
 NUMERICS_TESTS := tests/integration/gloo tests/gpu/cuda
 chaos-own-loop-numerics: setup-all
