@@ -179,10 +179,10 @@ def status(
     Given a run directory, the command reads the job's history from its files. Given a job file, it
     asks etcd, which also knows the leading and the standby controllers.
 
-    Rates are averaged over up to 50 steps since the last recovery, and exclude validation time. The
-    gradient norm is measured before clipping, and the remaining time assumes no further failures.
-    Waiting for data is shown once it takes 1% of the step time. After `everstep scale`, the status
-    shows the requested size, and a job that has all GPUs of its current size is healthy.
+    Rates are averaged over up to 50 iterations since the last recovery, and exclude validation
+    time. The gradient norm is measured before clipping, and the remaining time assumes no further
+    failures. Waiting for data is shown once it takes 1% of the step time. After `everstep scale`,
+    the status shows the requested size, and a job that has all GPUs of its current size is healthy.
 
     The exit code is 0 if the job is training, completed or saved, and 1 if it is starting,
     recovering or missing GPUs. It is 2 if the command was refused, 3 if the job halted, failed or

@@ -20,11 +20,11 @@ GROUPS: Final = {
     "Monitor a job": {
         "status": "Show a job's progress, throughput, failures and stragglers.",
         "report": "Write an HTML report of loss, goodput and failures.",
-        "compare": "Compare the losses and samples of two runs, step by step.",
-        "profile": "Record a torch profiler trace of the next steps.",
+        "compare": "Compare the losses and samples of two runs.",
+        "profile": "Record a torch profiler trace of the next iterations.",
     },
     "Change a running job": {
-        "update": "Change the learning rate, data or code between two steps.",
+        "update": "Change the learning rate, data or code while it trains.",
         "scale": "Change the number of data-parallel replicas.",
         "rollback": "Return to an earlier iteration, and skip bad batches.",
         "drain": "Move a node's work to the other nodes.",

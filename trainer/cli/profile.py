@@ -41,7 +41,7 @@ def profile(
         ),
     ] = None,
 ) -> None:
-    """Record a torch profiler trace of the next steps of a running job.
+    """Record a torch profiler trace of the next iterations of a running job.
 
     Each rank writes its CPU operators and CUDA kernels to
     `RUN_DIR/logs/profile-STEP-ID/rank-N.pt.trace.json.gz`, which Perfetto opens. If the hosts do
@@ -49,9 +49,9 @@ def profile(
     HOST:PATH for traces on other hosts.
 
     Profiling does not change the losses. Training pauses while torch exports the trace, which may
-    take health.progress_initial_seconds per three steps before the rank counts as hung. Straggler
-    detection ignores the profiled steps, and hang detection is more lenient for up to 64 steps
-    afterward.
+    take health.progress_initial_seconds per three iterations before the rank counts as hung.
+    Straggler detection ignores the profiled iterations, and hang detection is more lenient for up
+    to 64 more.
 
     The exit code is 0 if all traces were written, and 2 if the command was refused. It is 4 if a
     rank has no trace, for example after a failure or because the script profiles that rank itself.

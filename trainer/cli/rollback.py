@@ -23,7 +23,7 @@ def rollback(
         int | None,
         typer.Option(
             min=0,
-            metavar="STEP",
+            metavar="ITERATION",
             help="The last iteration to keep, as numbered in Megatron's log and checkpoints. If it "
             "was not saved, the job loads the newest state before it and trains from there.",
             show_default=False,
@@ -34,15 +34,16 @@ def rollback(
         typer.Option(
             metavar="A-B",
             help="Skip the batches of iterations A through B, or of one iteration, as "
-            "`--iterations-to-skip` does. They must come after STEP. You can repeat this option.",
+            "`--iterations-to-skip` does. They must come after --to. You can repeat this option.",
         ),
     ] = None,
 ) -> None:
     """Return a job to an earlier iteration, and optionally skip bad batches.
 
-    After a loss spike at iteration 4100, run `everstep rollback RUN_DIR --to 4000 --skip
-    4001-4200`. A running job rolls back after its current step, and the command waits until it
-    trains again. A stopped job continues from that iteration when you start it as usual.
+    After a loss spike at iteration 4100, run
+    `everstep rollback RUN_DIR --to 4000 --skip 4001-4200`. A running job rolls back after its
+    current iteration, and the command waits until it trains again. A stopped job continues from
+    that iteration when you start it as usual.
 
     Nothing is deleted. Later checkpoints and snapshots move to `everstep/skipped` inside `--save`,
     so torchrun does not load them either. The skips hold for every later resume, and the command

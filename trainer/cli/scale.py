@@ -48,7 +48,7 @@ def scale(
 ) -> None:
     """Change the number of data-parallel replicas of a running job, keeping its global batch size.
 
-    The job pauses between two steps, and loses no work. To grow, it needs more nodes. On one
+    The job pauses between two iterations, and loses no work. To grow, it needs more nodes. On one
     machine its launcher starts them, and on a cluster you start `everstep agent` on each new node.
     When the job shrinks, it moves onto the fewest nodes, and the command lists the nodes that
     became free. Among equally healthy nodes, the job keeps those with the lowest numbers.

@@ -57,10 +57,10 @@ def update(
         bool, typer.Option("--dry-run", help="Check and show the update, but do not apply it.")
     ] = False,
 ) -> None:
-    """Change the learning rate, data blend or other settings of a running job, between two steps.
+    """Change the learning rate, data blend or other settings of a running job.
 
-    One worker checks the change while the job trains. If the first steps with the change fail, the
-    job returns to its old settings. A run that is stopped and resumed keeps its updates.
+    One worker checks the change while the job trains. If the first iterations with the change fail,
+    the job returns to its old settings. A run that is stopped and resumed keeps its updates.
 
     For example: `everstep update RUN_DIR -- --lr 1e-4`. The job also picks up edits to its script
     and modules, and the command prints their diff. The check runs the new command on a CPU up to

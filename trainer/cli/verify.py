@@ -58,11 +58,12 @@ def verify(
 ) -> None:
     """Check that your script trains under everstep as under torchrun, also after failures.
 
-    Use this command in place of torchrun, with your real flags: `everstep verify --nproc-per-node 8
-    pretrain_gpt.py --num-layers ...`. It trains a few steps twice under torchrun, and then under
-    everstep: through a kill with new processes and in place, on fewer replicas and at reduced TP. A
-    table shows the first tensor that differs, step time, memory, and the phases of each recovery.
-    `everstep simulate --calibrate` reads the output of `--json`.
+    Use this command in place of torchrun, with your real flags:
+    `everstep verify --nproc-per-node 8 pretrain_gpt.py --num-layers ...`. It trains a few
+    iterations twice under torchrun, and then under everstep: through a kill with new processes and
+    in place, on fewer replicas and at reduced TP. A table shows the first tensor that differs, step
+    time, memory, and the phases of each recovery. `everstep simulate --calibrate` reads the output
+    of `--json`.
 
     It only reads `--load`, and never writes to `--save`, TensorBoard or W&B. If the script does not
     use Megatron's flags, write `@SCRATCH@` in place of its checkpoint directory. See
