@@ -321,5 +321,9 @@ class _Writer:
     def _append(self, value: Any) -> _StorageInfo:
         with self._path.open("ab") as file:
             begin = file.tell()
-            torch.save(value, file)
+            try:
+                torch.save(value, file)
+            except RuntimeError as error:
+                # After Ctrl-C or on a full disk, torch fails again when it closes its archive.
+                raise error.__context__ or error from None
             return _StorageInfo(self._path.name, begin, file.tell() - begin)

@@ -5,6 +5,7 @@ tests/gpu/stock_megatron/test_from_hugging_face.py starts Megatron from it.
 
 import json
 import os
+import resource
 import shutil
 
 import pytest
@@ -74,6 +75,20 @@ def test_the_export_has_everything_that_its_source_had(tmp_path, llama):
     torch.testing.assert_close(weights_in(tmp_path / "back"), weights, rtol=0, atol=0)
     assert transformers.GenerationConfig.from_pretrained("back").eos_token_id == [257, 2]
     assert transformers.AutoTokenizer.from_pretrained("back").chat_template == chat.TEMPLATE
+
+
+def test_a_failed_write_is_reported_and_leaves_nothing(tmp_path, llama):
+    # This caches the model's measurements, so that only the weights meet the limit.
+    export("hf:hf", "start", "--to", "torch_dist")
+    shutil.rmtree("start")
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (4096, limits[1]))
+    try:
+        said = export("hf:hf", "start", "--to", "torch_dist", code=2)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert "File too large" in said
+    assert [*tmp_path.iterdir()] == [llama]
 
 
 def test_a_model_without_a_tokenizer_gets_no_flags_for_one(tmp_path, llama):
