@@ -166,8 +166,8 @@ def _export_pretrained(name: str, out: Path, dtype: str | None, tokenizer: str |
     """Write a Hugging Face model as a checkpoint, a tokenizer and flags for pretrain_gpt.py."""
     _check_new(out)
     check_fits_flags(out)
-    weights = open_pretrained(name)
-    config, dtype = weights.config, dtype or weights.config.train.dtype
+    weights = open_pretrained(name, dtype)
+    config, dtype = weights.config, weights.config.train.dtype
     tokens = tokens_of(config, weights.arguments, config.model.vocab_size, tokenizer)
     precision = getattr(torch, dtype)
     with _writing(out, weights.specs, precision.itemsize) as (folder, advanced):

@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from collections import Counter
+from math import prod
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,11 @@ from everstep.trainer.weights.torch_dist import (
 from everstep.trainer.weights.trained import Weights, fitting, job_of_hf
 
 
-def open_pretrained(name: str) -> Weights:
-    """Open a model on the hub or in a directory. Raises ValueError or OSError."""
+def open_pretrained(name: str, dtype: str | None) -> Weights:
+    """Open a model on the hub or in a directory, for an export in `dtype` or else in its own.
+
+    Raises ValueError or OSError.
+    """
     print(f"Reading {name}", file=sys.stderr)
     named = read_config(name)
     # This comes first, so that no weights are downloaded in vain.
@@ -36,7 +40,7 @@ def open_pretrained(name: str) -> Weights:
     source = HuggingFace(name, model)
     for part, count in Counter(source.unread.values()).items():
         print(f"Leaving out {count} of the tensors ({part}).", file=sys.stderr)
-    config = job_of_hf(named, source.usual_dtype)
+    config = job_of_hf(named, dtype or _own_dtype(source))
     config = config.model_copy(
         update={"checkpoint": config.checkpoint.model_copy(update={"initial": f"hf:{name}"})}
     )
@@ -67,6 +71,21 @@ def check_fits_flags(out: Path) -> None:
             f"The path '{out.resolve()}' contains a space, at which `$(cat {FLAGS})` would split "
             "it. Choose another directory."
         )
+
+
+def _own_dtype(source: HuggingFace) -> str:
+    """Return the dtype of the largest tensor, and warn if that rounds others."""
+    largest = max(source.shapes, key=lambda name: prod(source.shapes[name]), default="")
+    dtype = source.dtypes.get(largest, "float32")
+    # The router's expert bias always stays in float32.
+    others = [n for n, own in source.dtypes.items() if own != dtype and "correction_bias" not in n]
+    if others and dtype.endswith("16"):
+        print(
+            f"WARNING: Megatron has one dtype for all weights, so {len(others)} of the tensors, "
+            f"such as {others[0]}, are rounded to {dtype}. To keep them, use --dtype float32.",
+            file=sys.stderr,
+        )
+    return dtype
 
 
 def _checked_job(name: str, named: dict[str, Any]) -> RunConfig:

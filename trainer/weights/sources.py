@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from math import prod
 from pathlib import Path
 from typing import Final
 
@@ -140,7 +139,7 @@ class HuggingFace(WeightSource):
         self._family = str(text_model(self.config).get("model_type"))
         _check_family(name, self._family, model)
         self.shapes, self._places, self.unread = {}, dict[str, tuple[Path, str]](), files.unread
-        self._elements = Counter[str]()
+        self.dtypes: dict[str, str] = {}
         for path in files.paths():
             try:
                 file = safe_open(path, "pt")
@@ -160,12 +159,7 @@ class HuggingFace(WeightSource):
                     files.unread[key] = "the model's output layer is tied to its embedding"
                 else:
                     self.shapes[own], self._places[own] = tuple(stored.get_shape()), (path, key)
-                    self._elements[_DTYPES[dtype]] += prod(self.shapes[own])
-
-    @property
-    def usual_dtype(self) -> str:
-        """The dtype of most of the weights, which config.json often misstates."""
-        return max(_DTYPES.values(), key=self._elements.__getitem__)
+                    self.dtypes[own] = _DTYPES[dtype]
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
         """Map each Hugging Face tensor that a model tensor is made of to its slice of `whole`."""

@@ -10,6 +10,7 @@ import shutil
 
 import pytest
 import torch
+from safetensors.torch import save_file
 from typer.testing import CliRunner
 
 from everstep.ntp.layout.model_metadata import ModelRefused
@@ -30,7 +31,8 @@ REFUSED |= {"qwen3_next", "qwen3_5_text", "qwen3_5_moe_text"}
 def save_model(folder, family, **arguments):
     config = transformers.AutoConfig.for_model(family, **small_config(family) | arguments)
     model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
-    for name, buffer in model.named_buffers():
+    # transformers keeps some routers in float32. Only their biases stay so in Megatron.
+    for name, buffer in model.bfloat16().named_buffers():
         if name.endswith("correction_bias"):
             buffer.data = buffer.float()
     for each in model.state_dict().values():
@@ -75,6 +77,18 @@ def test_the_export_has_everything_that_its_source_had(tmp_path, llama):
     torch.testing.assert_close(weights_in(tmp_path / "back"), weights, rtol=0, atol=0)
     assert transformers.GenerationConfig.from_pretrained("back").eos_token_id == [257, 2]
     assert transformers.AutoTokenizer.from_pretrained("back").chat_template == chat.TEMPLATE
+
+
+def test_mixed_dtypes_are_rounded_with_a_warning_or_kept_in_float32(tmp_path, llama):
+    weights = weights_in(llama) | {"model.norm.weight": torch.linspace(0.5, 1.5, 32)}
+    (llama / "model.safetensors").unlink()
+    save_file(weights, llama / "model.safetensors")
+    said = export("hf:hf", "rounded", "--to", "torch_dist")
+    assert "model.norm.weight, are rounded to bfloat16" in said
+    assert "are rounded" not in export("hf:hf", "start", "--to", "torch_dist", "--dtype", "float32")
+    export("start", "back", "--to", "hf")
+    back = weights_in(tmp_path / "back")
+    torch.testing.assert_close(back, weights, rtol=0, atol=0, check_dtype=False)
 
 
 def test_a_failed_write_is_reported_and_leaves_nothing(tmp_path, llama):
