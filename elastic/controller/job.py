@@ -116,6 +116,8 @@ class Job(ABC):
     errors: PlanErrors
     passes_on_sigterm = False
     """Whether the ranks run a script that may have its own handler."""
+    loop = "everstep"
+    """The training loop, as whose log the job's messages count steps."""
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         shape, devices, limits = inputs.shape, inputs.devices, inputs.limits
@@ -160,7 +162,7 @@ class Job(ABC):
         """The latest generation that rolled back. Steps of earlier generations do not count."""
         self.failures = Failures()
         self.stalls = Stalls()
-        self.slow_user_code = SlowUserCode(limits, "megatron" if shape.megatron else "everstep")
+        self.slow_user_code = SlowUserCode(limits, self.loop)
         self.anomalies = Anomalies(inputs.reruns)
 
     def _track_saves(self, saves: Saves, inputs: JobInputs, now: float) -> None:

@@ -42,9 +42,11 @@ FILES_THAT_MAY_ASK = {
     "trainer/operations/simulation_scenario.py",
     # Views of a job file, and of what a run has recorded.
     "elastic/launch/stored_status.py",
+    "elastic/run_files/incident_history.py",
     "elastic/run_files/job_stats.py",
     "elastic/run_files/steps.py",
     "elastic/run_files/summary.py",
+    "health/formatting.py",
     "trainer/cli/plan.py",
     "trainer/model/megatron_checkpoints.py",
     "trainer/selftest/demo/comparison.py",

@@ -114,6 +114,7 @@ HURRY = "the snapshot may have to be written at once"
 class MegatronJob(Job):
     """The controller's state of a job on Megatron's loop, built from the store."""
 
+    loop = "megatron"
     saves: MegatronSaves
     updates: CommandUpdates
     passes_on_sigterm = True
@@ -326,13 +327,13 @@ class MegatronJob(Job):
         has begun, because a recovery restarts all ranks and none would report the result again.
         """
         if anomaly.needs_controller and self.updates.is_on_trial(anomaly.generation):
-            self._fail_trial(f"{describe(anomaly, 'megatron')}: {anomaly.reason}")
+            self._fail_trial(f"{describe(anomaly, self.loop)}: {anomaly.reason}")
             return []
         if result := self.anomalies.record(anomaly):
             result += self._results.count_transient(anomaly, now)
         if not result or anomaly.generation != max(self.plans):
             return result
-        cause = f"{describe(anomaly, 'megatron')}: {anomaly.reason}"
+        cause = f"{describe(anomaly, self.loop)}: {anomaly.reason}"
         if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
             self._stop_for(cause, now)
         result += self._results.remedy(anomaly, cause)

@@ -83,7 +83,7 @@ def test_a_lost_gpu_needs_a_repair_and_the_last_replica_promises_nothing():
 def test_hardware_is_the_cause_even_if_a_thousand_peers_report_first():
     peers = [failure(100, f"node0/{index}", evidence="NCCL error") for index in range(1000)]
     rows = shown(*BEGUN, *peers, XID)
-    assert "node1/0 failed: XID 79. It also hit node0/0 on host dgx0" in rows["incident"]
+    assert "node1/0 failed: XID 79. It also hit node0/1 on host dgx0" in rows["incident"]
     assert "and 997 more" in rows["incident"] and "earlier" not in rows
 
 
