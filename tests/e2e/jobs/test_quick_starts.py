@@ -36,6 +36,7 @@ NOT_RUN = {
     r"everstep (controller|agent|stop|drain|profile)": "needs an etcd, or a running job",
     r"python -m deploy": "needs a checkout: tests/e2e/monitoring checks the rules",
     r"everstep rollback": "needs a run on Megatron's loop: tests/gpu/megatron_loop",
+    r".*(hf:HuggingFaceTB|data/chat)": "needs the Hub; the tests of the examples do the same",
     r"everstep health": "depends on the devices of the host",
 }
 WHOLE = (
@@ -124,7 +125,7 @@ def test_a_command_works(page, line, prepared, tmp_path):
         (tmp_path / "job.yaml").unlink()
     if line.startswith("everstep data inspect"):
         shell(commands_of(page)[0], tmp_path)
-    shell(line, tmp_path)
+    shell(line.replace("RUN_DIR", "runs/mine"), tmp_path)
 
 
 @pytest.mark.parametrize(("page", "line"), [*cases(is_run=False)])

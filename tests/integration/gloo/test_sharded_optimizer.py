@@ -166,7 +166,7 @@ def test_stages_with_a_tied_embedding_in_half_precision(tmp_path: Path, dtype: s
         "train.steps=12",
         "train.valid_every=3",
         "train.valid_samples=9",
-        f"data.valid={DOCUMENTS / 'own-loop/checkpoints.md'}",
+        f"data.valid={DOCUMENTS / 'resume.md'}",
     ]
     calm = run_job(tmp_path / "calm", overrides=job)
     assert calm.exit_code == 0, calm.output
