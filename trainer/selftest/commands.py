@@ -109,9 +109,11 @@ def wait_for(
     log: Path,
     describe: Callable[[], str],
     limit_seconds: float = math.inf,
-    expected_code: int = 0,
+    expected_code: int | None = 0,
 ) -> None:
     """Wait for a command to exit, and print the result of `describe` every few seconds.
+
+    If `expected_code` is None, any exit code will do.
 
     Raises:
         RunError: The command exited with an unexpected code, or did not exit within
@@ -128,7 +130,7 @@ def wait_for(
                     f"{process.args!r} ran for more than {limit_seconds:g} s:\n{log_tail(log)}"
                 ) from None
             continue
-        if code != expected_code:
+        if expected_code not in (code, None):
             raise RunError(f"{process.args!r} exited with code {code}:\n{log_tail(log)}")
         return
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import subprocess
 import sys
 from collections.abc import Iterator
 from importlib import import_module
@@ -15,7 +14,7 @@ from everstep.elastic.protocol.journal.checkpoints import SnapshotCostEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.snapshots.pace import WINDOW_STEPS
-from everstep.trainer.selftest.commands import EVERSTEP, RunError, command
+from everstep.trainer.selftest.commands import EVERSTEP, RunError, command, log_tail, wait_for
 from everstep.trainer.selftest.gpu_check import launchers, remedies
 from everstep.trainer.selftest.gpu_check.session import (
     Row,
@@ -255,7 +254,11 @@ def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> R
         with command(
             [sys.executable, *EVERSTEP, "verify", *options, *script], log, environment
         ) as it:
-            it.wait(seconds)
+            wait_for(it, log, lambda: f"everstep verify: {_last_line(log)}", seconds, None)
         return msgspec.json.decode((folder / "verify.json").read_bytes(), type=Report)
-    except (subprocess.TimeoutExpired, FileNotFoundError):
+    except (RunError, FileNotFoundError):
         raise RunError(f"everstep verify did not finish. Its output is in {log}.") from None
+
+
+def _last_line(log: Path) -> str:
+    return log_tail(log).strip().rpartition("\n")[2][:100] or "starting"

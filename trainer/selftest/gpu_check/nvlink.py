@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
+from importlib.util import find_spec
 from xml.etree import ElementTree
 
 from everstep.health.probes.base import ProbeAbsent
@@ -21,6 +22,9 @@ def domains(session: Session) -> Iterator[Row]:
     """Compare each GPU's NVLink domain with the cluster UUID and clique that nvidia-smi shows."""
     if session.machine.is_emulated:
         yield needs("a real GPU", remedies.REAL_GPUS)
+        return
+    if not find_spec("pynvml"):
+        yield needs("nvidia-ml-py", "Run `pip install nvidia-ml-py` in this environment.")
         return
     shown = subprocess.check_output(["nvidia-smi", "-q", "-x"], timeout=session.limit_seconds)
     theirs = {}
