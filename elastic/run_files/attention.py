@@ -15,6 +15,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.run_files.incident import Incident, on_host, time_of_day
+from everstep.elastic.run_files.incident_history import OF_PROCESSES
 from everstep.elastic.run_files.job_stats import ENDED, Condition
 from everstep.elastic.run_files.status import JobStatus
 from everstep.health.events import FaultKind
@@ -184,19 +185,20 @@ def _nodes(status: JobStatus, nodes: Iterable[str]) -> str:
 
 
 def _lost_hardware(status: JobStatus) -> Iterator[str]:
-    nodes, gpus = dict[str, None](), []
+    nodes, broken, suspect = dict[str, None](), [], []
     for gpu in status.lost_gpus:
         if gpu.kind == FaultKind.NODE_LOST:
             nodes[on_host(gpu.device.partition("/")[0], gpu.host)] = None
+        elif gpu.kind in OF_PROCESSES:
+            suspect.append(on_host(gpu.device, gpu.host))
         else:
-            gpus.append(on_host(gpu.device, gpu.host))
+            broken.append(on_host(gpu.device, gpu.host))
     if nodes:
         yield f"Bring back or replace {', '.join(few(nodes))}."
-    if gpus:
-        yield (
-            f"Reset or replace GPU {', '.join(few(gpus))}, unless `everstep health check` passes "
-            "there."
-        )
+    if broken:
+        yield f"Reset or replace GPU {', '.join(few(broken))}."
+    if suspect:
+        yield f"Test GPU {', '.join(few(suspect))} with `everstep health check`."
 
 
 def _suspects(status: JobStatus) -> Iterator[str]:

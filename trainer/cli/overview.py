@@ -28,7 +28,7 @@ GROUPS: Final = {
         "scale": "Change the number of data-parallel replicas.",
         "rollback": "Return to an earlier iteration, and skip bad batches.",
         "drain": "Move a node's work to the other nodes.",
-        "stop": "Stop a job that uses etcd, and free its name.",
+        "stop": "Stop a job, with a checkpoint if you add --save.",
     },
     "Run on a cluster": {
         "slurm": "Print a Slurm batch script that survives lost nodes.",

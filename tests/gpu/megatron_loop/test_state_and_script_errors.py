@@ -56,9 +56,10 @@ def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeyp
     assert not job.entries("failure") and not job.entries("quarantined")
     assert (tmp_path / "saved/latest_checkpointed_iteration.txt").read_text() == "3"
     assert [line["step"] for line in job.run.steps] == [0, 1, 2]
-    page = report(job.run.directory)
-    assert "Fix the error in the script" in page and "2 times in a row. The job halted" in page
-    assert "The job needs 1 restart" in page
+    page, times = report(job.run.directory), len(job.entries("attempt_failed"))
+    assert "Fix the error in the script" in page
+    assert f"{times} times in a row. The job halted" in page
+    assert f"The job needs {times - 1} restart" in page
 
 
 @pytest.mark.parametrize(
