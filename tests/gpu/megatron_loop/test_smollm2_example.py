@@ -1,6 +1,6 @@
 """examples/smollm2 trains real weights at reduced TP, as torchrun does without a failure.
 
-It downloads the model, and keeps its first SMOLLM2_LAYERS layers. MEGATRON_LM names a checkout with
+It downloads the model, and keeps its first four layers. MEGATRON_LM names a checkout with
 compiled dataset helpers. Without one, a script like pretrain_gpt.py runs on the installed Megatron.
 """
 
@@ -18,12 +18,10 @@ from tests.emulator.environment import variables
 from tests.examples import EXAMPLES, run_example
 from tests.safetensors_files import weights_in
 
-SHORTEN = """
-import os
-from transformers import AutoModelForCausalLM, AutoTokenizer
-name, layers = "HuggingFaceTB/SmolLM2-135M", int(os.environ.get("SMOLLM2_LAYERS", 4))
-AutoModelForCausalLM.from_pretrained(name, num_hidden_layers=layers).save_pretrained("short")
-AutoTokenizer.from_pretrained(name).save_pretrained("short")
+DOWNLOAD = """
+from huggingface_hub import hf_hub_download
+for file in "config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json":
+    hf_hub_download("HuggingFaceTB/SmolLM2-135M", file, local_dir="short")
 """
 PRELUDE = 'everstep() { python -m everstep "$@"; }'
 TORCHRUN = """
@@ -44,7 +42,9 @@ def environment(tmp_path, monkeypatch):
     (code / "make").symlink_to(shutil.which("true"))
     monkeypatch.setenv("PATH", str(code), prepend=os.pathsep)
     monkeypatch.setenv("PYTHONPATH", str(add_on("optional")), prepend=os.pathsep)
-    subprocess.run([sys.executable, "-c", SHORTEN], check=True)
+    subprocess.run([sys.executable, "-c", DOWNLOAD], check=True)
+    config = tmp_path / "short/config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"num_hidden_layers": 4}))
     checkout = os.environ.get("MEGATRON_LM", str(code))
     (options,) = re.findall('OPTIONS="(.*)"', (EXAMPLES / "smollm2/README.md").read_text())
     return variables(6) | {"MODEL": "short", "MEGATRON_LM": checkout, "OPTIONS": options}
@@ -59,9 +59,9 @@ def compare_with_torchrun(folder):
     assert [step["degrees"] for step in steps[4:]] == [[[3], [2]]] * 8
     stock = re.findall(r"lm loss: (\S+)", (folder / "stock.log").read_text())
     losses = [step["loss"] for step in steps]
-    # Megatron does not reset its mean after it has logged the first iteration.
-    losses[1] = (losses[0] + losses[1]) / 2
     errors = [abs(loss - float(logged)) for loss, logged in zip(losses, stock, strict=True)]
+    # For the second iteration, Megatron 0.20 logs the mean of the first two.
+    errors[1] = min(errors[1], abs((losses[0] + losses[1]) / 2 - float(stock[1])))
     start, ours, theirs = (weights_in(folder / name) for name in ("short", "tuned", "stock-tuned"))
     share = distance(ours, theirs) / distance(start, theirs)
     print("The losses differ by", *(f"{error:.1e}" for error in errors))
