@@ -34,7 +34,14 @@ metadata:
     {{- with .Values.monitoring.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-{{- $rules := .Files.Get "files/rules.yml" | replace "@NAMESPACE@" .Release.Namespace | replace "@JOB@" $name | fromYaml }}
+{{- $rules := .Files.Get "files/rules.yml" | fromYaml }}
+{{- /* Only the chart's own PodMonitor is known to give the series these labels. */}}
+{{- $selector := empty .Values.monitoring.podMonitor | ternary `job!=""` (printf "namespace=%q, job=%q" .Release.Namespace $name) }}
+{{- range $rules.groups }}
+{{- range .rules }}
+{{- $_ := set . "expr" (replace `namespace="@NAMESPACE@", job="@JOB@"` $selector .expr) }}
+{{- end }}
+{{- end }}
 {{- with $url := .Values.monitoring.runbookUrl }}
 {{- range (last $rules.groups).rules }}
 {{- $_ := set .annotations "runbook_url" (printf "%s#%s" $url (lower .alert)) }}

@@ -32,10 +32,16 @@ def after_an_hour(series, **alerts):
     }
 
 
-def test_a_release_alerts_only_for_itself_even_before_it_has_any_series(tmp_path):
-    monitoring = {"operator": "always", "runbookUrl": RUNBOOK}
+def check_rules(tmp_path, tests, **monitoring):
+    monitoring |= {"operator": "always", "runbookUrl": RUNBOOK}
     found = objects(example("values-megatron") | {"monitoring": monitoring})
     (tmp_path / "rules.yml").write_text(yaml.safe_dump(find(found, "PrometheusRule", "")["spec"]))
+    path = tmp_path / "tests.yml"
+    path.write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": tests}))
+    subprocess.run([program("promtool"), "test", "rules", path], check=True)
+
+
+def test_a_release_alerts_only_for_itself_even_before_it_has_any_series(tmp_path):
     others = [
         'everstep_leader{namespace="prod", job="run2"}',
         'everstep_phase{namespace="prod", job="run2", phase="halted"}',
@@ -47,6 +53,17 @@ def test_a_release_alerts_only_for_itself_even_before_it_has_any_series(tmp_path
         after_an_hour([refused], EverstepNotStarting=not_starting("\nCause: A typo.")),
         after_an_hour(['everstep_leader{namespace="prod", job="run1"}'], EverstepNotStarting=[]),
     ]
-    path = tmp_path / "tests.yml"
-    path.write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": tests}))
-    subprocess.run([program("promtool"), "test", "rules", path], check=True)
+    check_rules(tmp_path, tests)
+
+
+def test_a_release_without_the_pod_monitor_alerts_whatever_labels_its_series_get(tmp_path):
+    scraped = ['everstep_leader{job="pods"}', 'everstep_phase{job="pods", phase="halted"}']
+    halted = {"labels": '{alertname="EverstepHalted", job="pods"}', "value": 1}
+    fired = {
+        "expr": "count by (alertname, job) (ALERTS)",
+        "eval_time": "1h",
+        "exp_samples": [halted],
+    }
+    check_rules(
+        tmp_path, [after_an_hour(scraped) | {"promql_expr_test": [fired]}], podMonitor=False
+    )
