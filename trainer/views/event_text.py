@@ -105,9 +105,9 @@ from everstep.trainer.views.update_text import sentence_of
 RESTARTS = "restarts"
 """The `loop` of a job whose command is only restarted, and which has no steps to show."""
 AVERAGED_LOSS = (
-    "As after any restart, Megatron averages its next logged losses from iteration {first} on, so "
-    "they may differ from earlier lines for the same iterations. steps.jsonl has each iteration's "
-    "own loss."
+    "With a --log-interval above 1, or before version 0.21, Megatron averages its next logged "
+    "losses from iteration {first} on, so they may differ from earlier lines for the same "
+    "iterations. steps.jsonl has each iteration's own loss."
 )
 SENTENCES: dict[type[JournalEntry], str] = {
     ControllerErrorEntry: (
