@@ -1,18 +1,28 @@
 """The store's record of agents that could not start, which tells a bad job from a bad node.
 
 A misspelled flag and a node without its mount give the same kind of error. A cluster manager must
-give up on the first, and keep replacing the second. So the job is to blame only if no agent runs,
-and most nodes have failed repeatedly.
+give up on the first, and keep replacing the second. So the job is to blame only if it is not
+running, and most nodes have failed repeatedly.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 import msgspec
 
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.keys import AGENTS, REFUSALS, job_prefix, refusal_key
+from everstep.elastic.protocol.keys import (
+    AGENTS,
+    PLANS,
+    REFUSALS,
+    job_prefix,
+    key_of,
+    refusal_key,
+    resumed_key,
+)
+from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.store.port import Store
 
 ATTEMPTS, TRANSIENT_ATTEMPTS = 3, 10
@@ -42,7 +52,9 @@ async def record_refusal(store: Store, job: str, refusal: Refusal) -> None:
     attempts = 1 + (msgspec.json.decode(earlier, type=Refusal).attempts if earlier else 0)
     if len(problem) > MOST_CHARACTERS:
         problem = f"{problem[: MOST_CHARACTERS // 2]} ... {problem[-MOST_CHARACTERS // 2 :]}"
-    counted = msgspec.structs.replace(refusal, problem=problem, attempts=attempts)
+    # A job that resumes has been accepted before, so even a missing file is probably an outage.
+    may_be_transient = refusal.may_be_transient or bool(await store.get(resumed_key(job)))
+    counted = Refusal(refusal.node, refusal.host, problem, may_be_transient, attempts)
     await store.put(key, msgspec.json.encode(counted))
 
 
@@ -52,11 +64,27 @@ async def read_refusals(store: Store, job: str) -> list[Refusal]:
     return [msgspec.json.decode(value, type=Refusal) for value in found.values.values()]
 
 
-async def is_job_refused(store: Store, job: str, nodes: int) -> bool:
-    """Return whether further starts are pointless for this job of `nodes` nodes."""
-    if (await store.get_prefix(job_prefix(job) + AGENTS)).values:
+async def give_up_if_refused(store: Store, job: str, nodes: int) -> bool:
+    """Return whether further starts are pointless for this job of `nodes` nodes.
+
+    If so, the job's next launch gets all its attempts again. The errors stay for the status.
+    """
+    refusals = await read_refusals(store, job)
+    if 2 * sum(it.is_lasting for it in refusals) <= nodes or await _is_running(store, job):
         return False
-    return 2 * sum(refusal.is_lasting for refusal in await read_refusals(store, job)) > nodes
+    reset = (msgspec.structs.replace(it, attempts=0) for it in refusals)
+    await asyncio.gather(
+        *(store.put(refusal_key(job, it.node), msgspec.json.encode(it)) for it in reset)
+    )
+    return True
+
+
+async def _is_running(store: Store, job: str) -> bool:
+    if (await store.get_prefix(job_prefix(job) + AGENTS)).values:
+        return True
+    # A job that has lost all its agents waits for them until its controller ends it.
+    has_started = bool((await store.get_prefix(job_prefix(job) + PLANS)).values)
+    return has_started and await store.get(key_of(job, Stop("", ""))) is None
 
 
 def describe_refusals(refusals: Sequence[Refusal]) -> str:

@@ -53,6 +53,7 @@ from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 
 AGENTS = "agents/"
+PLANS = "plan/"
 REFUSALS = "refusals/"
 _PATHS: Mapping[type[StoreMessage], str] = {
     Quiesce: "commands/quiesce",
@@ -198,7 +199,7 @@ def boot_key(job: str, boot: str) -> str:
 
 def plan_key(job: str, generation: int) -> str:
     """Return the store key of the plan with this generation number, which is published once."""
-    return f"{job_prefix(job)}plan/{generation}"
+    return f"{job_prefix(job)}{PLANS}{generation}"
 
 
 def whole_plan_key(job: str) -> str:

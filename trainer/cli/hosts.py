@@ -136,8 +136,8 @@ def agent(
             max=255,
             help="The exit code after this node's work was handed over to other nodes. Use it "
             "under supervisors that take 0 to mean that the job is complete, such as a Kubernetes "
-            "Job. `everstep stop --save` then gives 0 too. A rejected node exits with 5 instead of "
-            "2, until no agent runs and most nodes have been rejected repeatedly.",
+            "Job. `everstep stop --save` then gives 0 too. A rejected node exits with 3 instead of "
+            "2 if the job is not running, and most nodes have been rejected repeatedly.",
         ),
     ] = 0,
     new_stage: NewStage = False,
@@ -194,10 +194,10 @@ def agent(
     except (ValueError, RuntimeError, OSError) as error:
         is_supervised = linger or drained_exit_code
         may_recover = is_supervised and report_refusal(file, number, error)
-        if not (may_recover and drained_exit_code):
+        if may_recover or not drained_exit_code:
             refuse(str(error))
-        typer.echo(f"node{number} cannot join the job, and should be restarted: {error}", err=True)
-        raise typer.Exit(ExitCode.UNDRAINED) from None
+        typer.echo(f"The job halts, because most nodes keep refusing it: {error}", err=True)
+        raise typer.Exit(ExitCode.HALTED) from None
     code, last_line = agent_exit(number, ended, drained_exit_code)
     typer.echo(last_line)
     raise typer.Exit(code)

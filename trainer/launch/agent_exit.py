@@ -8,11 +8,10 @@ import socket
 from pathlib import Path
 
 from everstep.elastic.agent.events import Departure
-from everstep.elastic.launch.refusals import Refusal, is_job_refused, record_refusal
+from everstep.elastic.launch.refusals import Refusal, give_up_if_refused, record_refusal
 from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.store.open import open_store
-from everstep.trainer.config.file import ConfigError
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.job_code import STORE_SECONDS
 from everstep.trainer.launch.job_file import JobFile
@@ -58,12 +57,10 @@ def report_refusal(file: JobFile, node: int, error: Exception) -> bool:
             open_store(file.store, Path(os.devnull)) as store,
         ):
             await record_refusal(store, file.job, refusal)
-            return not await is_job_refused(store, file.job, nodes)
+            return not await give_up_if_refused(store, file.job, nodes)
 
     try:
-        return bool(file.store.endpoints) and asyncio.run(report())
-    except ConfigError:
-        return False
+        return not file.store.endpoints or asyncio.run(report())
     except (ValueError, RuntimeError, OSError):
         # The other nodes may be training.
         return True

@@ -160,13 +160,14 @@ podFailurePolicy:
         containerName: agent
         operator: In
         values: [{{ include "everstep.drainedExitCode" . }}]
-    # A new pod cannot help a job that was refused, has halted or failed, or computed wrong results.
+    # A new pod cannot help a job that has halted or failed, or computed wrong results.
+    {{- /* Code 2 means that one node was refused, while the others may be training. */}}
     - action: FailJob
       onPodConditions: []
       onExitCodes:
         containerName: agent
         operator: In
         {{- /* Only the pods of a release with the hook resume a job that saved or was interrupted. */}}
-        values: [2, 3, 4, 16, 17{{ if not (include "everstep.hasUpgradeHook" .) }}, 18, 130{{ end }}]
+        values: [3, 4, 16, 17{{ if not (include "everstep.hasUpgradeHook" .) }}, 18, 130{{ end }}]
 template: {{- include "everstep.agentPod" . | nindent 2 }}
 {{- end -}}

@@ -83,7 +83,7 @@ def test_the_status_says_why_no_pod_is_scheduled(job):
 def test_a_misspelled_flag_fails_the_job_after_three_pods(job):
     for node in job.kubelet.nodes:
         job.kubelet.set_gpus(node, 1)
-    assert end_of(job) == ("Failed", [2, 5, 5])
+    assert end_of(job) == ("Failed", [2, 2, 3])
     job.wait_until(lambda: "--wieght-decay" in why_not_started(job.run_dir))
     (controller,) = job.kubelet.containers("run1-controller")
     with urlopen(f"http://{controller.address}:9400/metrics") as page:

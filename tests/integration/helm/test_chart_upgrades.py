@@ -31,7 +31,9 @@ def test_released_values_keep_their_objects_agents_and_settings(workload, tmp_pa
     for key in new.keys() & {("Job", "run1-agent"), ("JobSet", "run1-agent")}:
         spec = new[key]["spec"]
         spec = spec["replicatedJobs"][0]["template"]["spec"] if workload == "jobset" else spec
-        assert spec["podFailurePolicy"]["rules"].pop()["action"] == "FailJob"
+        rule = spec["podFailurePolicy"]["rules"].pop()
+        # The values may name an older image, where one node's trouble gives these codes.
+        assert rule["action"] == "FailJob" and not {1, 2, 5} & {*rule["onExitCodes"]["values"]}
         for each in (old, new):
             del each[key]["metadata"]["annotations"]["everstep/pods"]
     changed = {key for key in old if old[key] != new[key]}

@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 41244a82486fefccc8e8c503241edcc8addc83f66a17bf20d77c2b048289762f
+    everstep/pods: 26a9877d3e8461a164aa665ad95c4b326e5a2e1f95b99d1fab7067994e0c98fd
 spec:
   replicatedJobs:
     - name: nodes
@@ -51,13 +51,13 @@ spec:
                   containerName: agent
                   operator: In
                   values: [75]
-              # A new pod cannot help a job that was refused, has halted or failed, or computed wrong results.
+              # A new pod cannot help a job that has halted or failed, or computed wrong results.
               - action: FailJob
                 onPodConditions: []
                 onExitCodes:
                   containerName: agent
                   operator: In
-                  values: [2, 3, 4, 16, 17, 18, 130]
+                  values: [3, 4, 16, 17, 18, 130]
           template:
             metadata:
               labels:

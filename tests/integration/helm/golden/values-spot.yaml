@@ -27,7 +27,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: 78bcdea73a181c54a56e484d0490d8731f76758c14a9f0a854c9219d58ce273e
+    everstep/pods: b3ff1a19d89d16c0c07003e93ea6941479b82fdafffba38e95540afc37acc190
 spec:
   completionMode: Indexed
   completions: 17
@@ -46,13 +46,13 @@ spec:
           containerName: agent
           operator: In
           values: [75]
-      # A new pod cannot help a job that was refused, has halted or failed, or computed wrong results.
+      # A new pod cannot help a job that has halted or failed, or computed wrong results.
       - action: FailJob
         onPodConditions: []
         onExitCodes:
           containerName: agent
           operator: In
-          values: [2, 3, 4, 16, 17, 18, 130]
+          values: [3, 4, 16, 17, 18, 130]
   template:
     metadata:
       labels:

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.launch.refusals import describe_refusals, read_refusals
-from everstep.elastic.protocol.keys import agent_key
+from everstep.elastic.protocol.keys import agent_key, key_of, plan_key, resumed_key
 from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.run_files.not_started import NOTE, note_not_started, why_not_started
@@ -23,6 +23,7 @@ from everstep.trainer.launch.job_file import JobFile
 STORE = {"kind": "etcd", "endpoints": ["etcd:2379"]}
 FILE = JobFile(Path("job.yaml"), {"job": "run1", "cluster": {"nodes": 4}, "store": STORE})
 TYPO = ValueError("unrecognized arguments: --wieght-decay")
+NO_MOUNT = ValueError("/data/pretrain.py is not a file.")
 
 
 @pytest.mark.parametrize(
@@ -69,7 +70,7 @@ def test_a_job_is_given_up_only_if_most_nodes_keep_refusing_it(store, nodes, err
 
 
 @pytest.mark.parametrize(
-    ("option", "codes"), [("--drained-exit-code=75", [5, 5, 2]), ("--linger", [2, 2, 2])]
+    ("option", "codes"), [("--drained-exit-code=75", [2, 2, 3]), ("--linger", [2, 2, 2])]
 )
 def test_an_agent_with_an_invalid_job_file_reports_it(store, option, codes, tmp_path, monkeypatch):
     monkeypatch.setattr("everstep.trainer.launch.roles.outlive_terminal", lambda: None)
@@ -83,6 +84,24 @@ def test_an_agent_with_an_invalid_job_file_reports_it(store, option, codes, tmp_
 def test_refused_nodes_never_end_a_job_that_has_an_agent(store):
     asyncio.run(store.put(agent_key("run1", 3), b""))
     assert rounds_until_given_up(range(3), TYPO) is None
+
+
+def test_a_job_that_has_lost_all_agents_waits_for_as_long_as_its_controller(store):
+    asyncio.run(store.put(plan_key("run1", 40), b""))
+    assert rounds_until_given_up(range(4), NO_MOUNT) is None
+    asyncio.run(store.put(key_of("run1", Stop("", "")), b""))
+    assert rounds_until_given_up(range(4), NO_MOUNT) == 1
+
+
+def test_a_resuming_job_gets_the_attempts_of_an_outage_for_any_error(store):
+    asyncio.run(store.put(resumed_key("run1"), b"1"))
+    assert rounds_until_given_up(range(4), NO_MOUNT) == 10
+
+
+def test_the_refusals_that_ended_one_launch_do_not_count_against_the_next(store):
+    assert rounds_until_given_up(range(4), TYPO) == 3
+    # One bad node fails while the others are still reading the corrected script.
+    assert rounds_until_given_up([0], NO_MOUNT) is None
 
 
 def test_the_most_common_refusal_is_shown_with_its_hosts(store, monkeypatch):
