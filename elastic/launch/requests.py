@@ -13,7 +13,7 @@ from uuid import uuid4
 
 import msgspec
 
-from everstep.elastic.protocol.messages import HandedIn
+from everstep.elastic.protocol.messages import HandedIn, StopRequested
 
 FOLDER, WAITS = "requests", ".waits"
 
@@ -38,6 +38,13 @@ def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
             with suppress(OSError, msgspec.DecodeError):
                 found.append((path, msgspec.json.decode(path.read_bytes(), type=HandedIn)))
     return found
+
+
+def discard_stops(run_dir: Path) -> None:
+    """Delete what a killed `everstep stop` has left, which would otherwise end the next launch."""
+    for path, request in waiting(run_dir):
+        if isinstance(request, StopRequested):
+            remove(path)
 
 
 def remove(path: Path) -> None:

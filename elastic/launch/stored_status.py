@@ -134,6 +134,7 @@ async def stored_status(
         wanted_reason=asked.reason if asked else None,
         incidents=tuple(_incidents(snapshot, IncidentHistory(loop, hosts=hosts))),
         hosts=hosts,
+        degraded_gpus=tuple(str(gpu) for node in snapshot.nodes for gpu in node.degraded),
     )
 
 

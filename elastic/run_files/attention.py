@@ -114,8 +114,9 @@ def _while_not_training(status: JobStatus) -> tuple[Urgency, str]:
         )
     if status.condition is Condition.SILENT:
         return Urgency.NOW, (
-            f"Ask {_SCHEDULER} whether the job still runs. If not, {_LAUNCH}. If it does, check "
-            "its controllers, and the storage of the run directory."
+            f"Ask {_SCHEDULER} whether the job still runs. If not, {_LAUNCH}. If its log shows "
+            "a long evaluation or save, wait. Otherwise check its controllers, and the storage of "
+            "the run directory."
         )
     if status.waits_until is not None:
         waits = (
@@ -175,13 +176,13 @@ def _missing_hardware(status: JobStatus) -> Iterator[str]:
     if status.lost_gpus:
         yield from _lost_hardware(status)
     elif status.absent_nodes:
-        yield f"Bring back or replace {_nodes(status, status.absent_nodes)}."
+        yield f"Bring back or replace {_with_hosts(status, status.absent_nodes)}."
     else:
         yield f"Add nodes, or ask {_SCHEDULER} why some do not run."
 
 
-def _nodes(status: JobStatus, nodes: Iterable[str]) -> str:
-    return ", ".join(few(on_host(node, status.hosts.get(node)) for node in nodes))
+def _with_hosts(status: JobStatus, devices: Iterable[str]) -> str:
+    return ", ".join(few(on_host(it, status.hosts.get(it.partition("/")[0])) for it in devices))
 
 
 def _lost_hardware(status: JobStatus) -> Iterator[str]:
@@ -207,7 +208,9 @@ def _suspects(status: JobStatus) -> Iterator[str]:
     devices = {*banned, *(gpu.device for gpu in status.quarantined)}
     devices -= {gpu.device for gpu in status.lost_gpus}
     nodes = sorted({device.partition("/")[0] for device in devices})
-    if names := _nodes(status, nodes):
+    if names := _with_hosts(status, nodes):
         yield f"Check the GPUs and mounts of {names}, where the job has banned GPUs."
+    if names := _with_hosts(status, status.degraded_gpus):
+        yield f"Have GPU {names} inspected, because of hardware warnings."
     if status.stragglers:
         yield "Have the straggler inspected, because it slows all ranks."

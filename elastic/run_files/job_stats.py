@@ -172,6 +172,8 @@ class JobStats:
     """The number of positions (replica, stage, TP rank) that have a worker."""
     ready: dict[int, tuple[str, ...]] = field(default_factory=dict)
     """The workers that are ready, by node."""
+    degraded: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    """The GPUs that have hardware warnings, by node."""
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
     lost: dict[str, FailureEntry | WorkersReadyEntry] = field(default_factory=dict)
     """The GPUs that failed or are absent, with the entry that says so, until they have a worker."""
@@ -345,6 +347,7 @@ class JobStats:
                 self.failed_saves[entry.tier] = entry
             case WorkersReadyEntry():
                 self.ready[entry.node] = tuple(entry.ready)
+                self.degraded[entry.node] = tuple(entry.degraded or ())
                 self.pods.pop(entry.node, None)
                 self._update_lost(entry)
             case StragglerEntry() if entry.slowness > 1.0:
@@ -464,6 +467,7 @@ class JobStats:
         for known in (
             self.members,
             self.ready,
+            self.degraded,
             self.quarantined,
             self.pods,
             self.lost,

@@ -142,7 +142,7 @@ class Recorder:
         self._gpus: dict[tuple[str, str], str] = {}
         for entry in self._read_journal():
             self._remember(entry)
-        self._ready: dict[int, tuple[str, ...]] = {}
+        self._workers: dict[int, tuple[tuple[str, ...], tuple[str, ...]]] = {}
         self._outcome: str | None = None
         self._revision: int | None = None
         self._journal_file = LineFile(run_dir / JOURNAL, open_file)
@@ -205,14 +205,16 @@ class Recorder:
     def _record_workers(self, at: float, agent: AgentRecord) -> None:
         node, host, ready = agent.node, agent.host, tuple(map(str, agent.ready))
         gpus = {str(d): uuid for d, uuid in agent.gpus if self._gpus.get((host, str(d))) != uuid}
-        if gpus or self._ready.get(node) != ready:
-            self._ready[node] = ready
+        degraded = tuple(map(str, agent.degraded))
+        if gpus or self._workers.get(node) != (ready, degraded):
+            self._workers[node] = ready, degraded
             entry = WorkersReadyEntry(
                 node=node,
                 ready=ready,
                 host=host or UNSET,
                 gpus=gpus or UNSET,
                 absent=tuple(map(str, agent.absent)) or UNSET,
+                degraded=degraded or UNSET,
             )
             self.add_entry(at, entry)
 

@@ -168,6 +168,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The nodes that had joined the job, but have no worker now."""
     not_started: str | None = None
     """Why a launch that is newer than all of the above has not started, if there is one."""
+    degraded_gpus: tuple[str, ...] = ()
+    """The GPUs that still work, but have hardware warnings."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -265,6 +267,12 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         missing_workers=0 if stats.members else max(0, stats.workers - ready),
         waits_until=stats.waits_until or None if condition not in ENDED else None,
         snapshot_on_disk=stats.written.step if stats.written else None,
+        degraded_gpus=tuple(
+            gpu
+            for node in stats.ready
+            for gpu in stats.degraded.get(node, ())
+            if gpu not in stats.lost
+        ),
     )
 
 

@@ -15,6 +15,7 @@ from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.faults.network import Network, NetworkRefused
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.local import RunResult, run_local
+from everstep.elastic.launch.requests import discard_stops
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
 from everstep.elastic.launch.stored_job import OtherJob
@@ -70,6 +71,7 @@ def run_job(
             is_there = run_dir.exists()
             if is_there:
                 holding.enter_context(held(run_dir))
+                discard_stops(run_dir)
             config, run, found = prepare(config, faults, run_dir, Role.launcher(config, existing))
             if found.is_done(config):
                 noun = step_noun(config.script.loop)

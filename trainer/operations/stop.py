@@ -33,6 +33,11 @@ def stop_local_job(run: Path, notify: Callable[[str], None], *, wait: bool, save
     try:
         job = RunningJob(run_dir)
     except JobOver as over:
+        if (launcher := launcher_of(run_dir)).is_alive:
+            raise Unanswered(
+                f"The job's launcher ({launcher.name}) is just starting or exiting, and takes no "
+                "requests. Try again in a moment, or send it SIGTERM."
+            ) from None
         notify(f"The job in {run_dir} has already ended ({over.condition}).")
         return
     launcher = launcher_of(run_dir)
@@ -46,19 +51,25 @@ def stop_local_job(run: Path, notify: Callable[[str], None], *, wait: bool, save
     notify(f"Asked job {job.config.job} to {'save and ' * save}end.")
     if not wait:
         return
-    _await_end(job, ANSWER_SECONDS + job.config.checkpoint.grace_seconds, notify)
+    _await_end(job, launcher, notify)
     notify(over_message(job.config.job, Stop(job.stats.reason, job.stats.condition)))
     if save and job.stats.condition not in (Condition.SAVED, Condition.COMPLETED):
         notify("The job saved no checkpoint.")
 
 
-def _await_end(job: RunningJob, seconds: float, notify: Callable[[str], None]) -> None:
+def _await_end(job: RunningJob, launcher: Launcher, notify: Callable[[str], None]) -> None:
     """Wait until the job has ended, and its launcher has freed the run directory for the next."""
+    seconds = ANSWER_SECONDS + job.config.checkpoint.grace_seconds
     began = told = time.monotonic()
-    while not job.wait(lambda: job.is_over, 0.0) or launcher_of(job.run_dir).is_alive:
+    while True:
+        # A script may launch the job again at once, and that launcher is not the one to wait for.
+        is_gone = launcher_of(job.run_dir) != launcher
+        is_over = job.is_over or job.wait(lambda: job.is_over, 0.0)
+        if is_over and (is_gone or not launcher.is_alive):
+            return
         now = time.monotonic()
         if now - began > seconds:
-            raise _unanswered(launcher_of(job.run_dir))
+            raise _unanswered(launcher)
         if now - told > PROGRESS_SECONDS:
             notify(f"Waiting for the job to end ({now - began:.0f} s of at most {seconds:.0f} s).")
             told = now

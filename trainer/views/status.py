@@ -170,9 +170,8 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
 
 def render(status: JobStatus) -> Table:
     """Return the status as a table."""
-    table = Table(
-        show_header=False, box=None, title=f"{status.job}: {status.condition}", title_justify="left"
-    )
+    state = "not started" if status.not_started else status.condition
+    table = Table(show_header=False, box=None, title=f"{status.job}: {state}", title_justify="left")
     table.add_column(no_wrap=True)
     # A host name or a path that is cut off would be useless.
     table.add_column(overflow="fold")

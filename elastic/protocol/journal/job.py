@@ -65,7 +65,7 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
 
 
 class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_ready"):
-    """The set of ready workers on a node changed."""
+    """The set of ready workers on a node, or of its degraded GPUs, changed."""
 
     node: int
     """The number of the node whose ready workers changed."""
@@ -77,6 +77,8 @@ class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_re
     """The UUIDs of the node's GPUs, except for those that an earlier entry has."""
     absent: Sequence[str] | UnsetType = UNSET
     """The devices for which the node had no GPU when its agent started."""
+    degraded: Sequence[str] | UnsetType = UNSET
+    """The GPUs that have hardware warnings, and are used only if the job has no others."""
 
 
 class NvlinkDomainEntry(JournalEntry, frozen=True, kw_only=True, tag="nvlink_domain"):

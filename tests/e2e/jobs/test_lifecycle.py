@@ -15,6 +15,8 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
+from everstep.elastic.launch.requests import hand_in
+from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.run_dir import held
 from everstep.trainer.cli.main import app
 from tests.e2e.jobs.launcher import (
@@ -68,6 +70,8 @@ def test_stop_ends_a_job_on_one_machine_and_frees_its_directory(
     run_dir = tmp_path / "run"
     stop = ["stop", str(run_dir), *options]
     settings = "--set", ENDLESS, "--set", f"store.kind={store}"
+    run_dir.mkdir()
+    hand_in(run_dir, StopRequested("an earlier stop, which was killed while it waited"))
     with launch(["run", str(config), *settings, "--run-dir", str(run_dir)]) as started:
         started.wait_for_lines(run_dir / "steps.jsonl", 1)
         # A copy looks like the directory of a job that was killed.
@@ -77,6 +81,8 @@ def test_stop_ends_a_job_on_one_machine_and_frees_its_directory(
         assert stopped.exit_code == 0 and f"is over ({outcome}" in stopped.output, stopped.output
         with held(run_dir):
             assert json.loads((run_dir / "summary.json").read_text())["outcome"] == outcome
+            starting = CliRunner().invoke(app, stop)
+            assert starting.exit_code == 6 and "just starting" in starting.output
     again = CliRunner().invoke(app, stop)
     assert again.exit_code == 0 and "already ended" in again.output
     assert "A user has stopped" in CliRunner().invoke(app, ["status", str(run_dir)]).output

@@ -4,6 +4,7 @@ import json
 
 import pytest
 from journals import typed
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from everstep.elastic.run_files.job_stats import JobStats
@@ -92,6 +93,13 @@ def test_a_warning_and_the_exit_that_follows_are_one_incident():
     assert "was not interrupted" in shown(*BEGUN, warning)["incident"]
     rows = shown(*BEGUN, warning, failure(100, "node1/0", same_as=["ecc"]), *recovered(102, 2))
     assert "ECC errors. The job restarted" in rows["incident"] and "earlier" not in rows
+
+
+def test_a_gpu_with_hardware_warnings_needs_an_inspection_until_they_end():
+    warned = replace(READY[1], at=20.0, degraded=["node1/0"])
+    action = shown(*BEGUN, warned)["action"]
+    assert action.startswith("Needed soon. Have GPU node1/0 on host dgx1 inspected")
+    assert shown(*BEGUN, warned, replace(READY[1], at=30.0))["action"] == "None needed."
 
 
 def test_a_burst_of_warnings_does_not_displace_the_failure():
@@ -186,6 +194,7 @@ def test_a_start_that_lacks_a_node_becomes_urgent():
 
 def test_a_job_that_was_refused_before_its_journal_has_a_status(tmp_path):
     note_not_started(tmp_path, "dgx1 refused --misspelled")
-    assert "--misspelled" in CliRunner().invoke(app, ["status", str(tmp_path)]).output
+    title, _, rows = CliRunner().invoke(app, ["status", str(tmp_path)]).output.partition("\n")
+    assert "not started" in title and "--misspelled" in rows
     status = json.loads(CliRunner().invoke(app, ["status", str(tmp_path), "--json"]).output)
     assert (status["attention"]["is_training"], status["attention"]["urgency"]) == (False, "now")

@@ -184,6 +184,16 @@ def test_workers_are_noted_when_they_change_only(
     ]
 
 
+def test_a_gpu_is_noted_when_it_degrades_and_when_it_recovers(
+    recorder: Recorder, stage: Stage
+) -> None:
+    gpus = tuple(stage.devices[:1])
+    for degraded in ((), gpus, gpus, ()):
+        recorder.record(1.0, AgentRecord(0, 1, gpus, (), "node0:7", degraded=degraded))
+    entries = written(recorder, "journal.jsonl")
+    assert [entry.get("degraded") for entry in entries] == [None, ["node0/0"], None]
+
+
 def test_replicas_that_differ_and_figures_that_are_no_numbers_are_noted(
     tmp_path: Path, recorder: Recorder, stage: Stage
 ) -> None:

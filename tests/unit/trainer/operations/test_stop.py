@@ -1,0 +1,31 @@
+"""`everstep stop` for a job on one machine."""
+
+import json
+import shutil
+from pathlib import Path
+
+from journals import complete
+
+from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, held
+from everstep.trainer.operations.running_job import RunningJob
+from everstep.trainer.operations.stop import stop_local_job
+
+CONFIG = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run/config.yaml"
+
+
+def test_stop_does_not_wait_for_the_launcher_that_follows_at_once(tmp_path, monkeypatch):
+    def write(**fields):
+        with (tmp_path / JOURNAL).open("a") as journal:
+            print(json.dumps(complete({"at": 1.0, **fields})), file=journal)
+
+    def end_and_launch_again(_job, _request):
+        write(event="finish", outcome="saved")
+        (tmp_path / LOCK).write_text("process 2 on dgx0")
+
+    shutil.copy(CONFIG, tmp_path)
+    write(event="start")
+    monkeypatch.setattr(RunningJob, "request", end_and_launch_again)
+    said = []
+    with held(tmp_path):
+        stop_local_job(tmp_path, said.append, wait=True, save=True)
+    assert "is over (saved" in said[-1]
