@@ -161,6 +161,8 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         jobs.series(f"everstep_{name}_timestamp_seconds")
         for name in ("last_hang", "recent_failure", "last_failure")
     )
+    # By now, the job may need something for another reason than this incident.
+    advice = quoted(*_ADVICE[:2], "Action for the job as a whole")
     on_host = "{{ with $labels.host }} on {{ . }}{{ end }}"
     yield Alert(
         "EverstepHang",
@@ -168,7 +170,7 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         "0m",
         "warning",
         "{{ $labels.job }} had a hang" + on_host,
-        "{{ $labels.line }}" + ADVICE,
+        "{{ $labels.line }}" + advice,
     )
     yield Alert(
         "EverstepFailure",
@@ -177,7 +179,7 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         "1m",
         "info",
         "{{ $labels.job }} had a failure" + on_host,
-        "{{ $labels.line }}" + ADVICE,
+        "{{ $labels.line }}" + advice,
     )
 
 

@@ -175,7 +175,7 @@ groups:
         $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
         * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.advice }}
 
-        Action: {{ . }}{{ end }}{{ end }}'
+        Action for the job as a whole: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepHang of everstep's docs/runbook.md
   - alert: EverstepFailure
     expr: "time() - max by (cluster, namespace, job, host, gpu, iteration, kind, line) (\n  everstep_incident_timestamp_seconds{}\
@@ -190,7 +190,7 @@ groups:
         $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
         * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.advice }}
 
-        Action: {{ . }}{{ end }}{{ end }}'
+        Action for the job as a whole: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepFailure of everstep's docs/runbook.md
   - alert: EverstepNoLeader
     expr: max by (cluster, namespace, job) (everstep_leader{}) == 0

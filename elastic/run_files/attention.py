@@ -23,7 +23,7 @@ from everstep.health.events import FaultKind
 REQUEUE_SECONDS: Final = 3600.0
 """The time that a scheduler gets to start a saved job again."""
 _SCHEDULER: Final = "the scheduler (`squeue`, `kubectl get pods`)"
-_LAUNCH: Final = "launch the job again with the same command"
+_LAUNCH: Final = "launch the job again"
 _REPAIR_STORAGE: Final = "Repair the checkpoint storage, or free space on it."
 _REMEDIES: Final[dict[str, str]] = {
     ErrorKind.EXCEPTION: "Fix the error in the script, its flags or its data.",
@@ -67,7 +67,7 @@ class Attention(msgspec.Struct, frozen=True):
 def attention_for(status: JobStatus, now: float) -> Attention:
     """Return what the job needs at the time `now`."""
     if status.not_started:
-        advice = f"Remove what keeps the job from starting. If it has given up, {_LAUNCH}."
+        advice = f"Correct what keeps the job from starting. Unless it still waits, {_LAUNCH}."
         return Attention(False, Urgency.NOW, advice)
     # A job that keeps failing also passes through these conditions in each attempt.
     is_running = status.condition in (Condition.STEPPING, Condition.DEGRADED)
@@ -141,7 +141,9 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
         return Urgency.SOON if repairs else Urgency.NONE, repairs
     if status.condition not in (Condition.SAVED, Condition.INTERRUPTED):
         remedy = _AFTER_ENDING.get(status.condition) or _remedy(status)
-        return Urgency.NOW, f"{remedy} Then {_LAUNCH}."
+        # The next launch would meet the broken hardware again.
+        repairs = (repair for repair in _broken_hardware(status) if repair not in remedy)
+        return Urgency.NOW, " ".join((remedy, *repairs, f"Then {_LAUNCH}."))
     if was_stopped_by_user(status):
         return Urgency.NONE, f"A user has stopped the job. To continue, {_LAUNCH}."
     is_overdue = status.since is not None and now - status.since > REQUEUE_SECONDS
@@ -186,20 +188,24 @@ def _with_hosts(status: JobStatus, devices: Iterable[str]) -> str:
 
 
 def _lost_hardware(status: JobStatus) -> Iterator[str]:
-    nodes, broken, suspect = dict[str, None](), [], []
+    yield from _broken_hardware(status)
+    if suspect := [
+        on_host(it.device, it.host) for it in status.lost_gpus if it.kind in OF_PROCESSES
+    ]:
+        yield f"Test GPU {', '.join(few(suspect))} with `everstep health check`."
+
+
+def _broken_hardware(status: JobStatus) -> Iterator[str]:
+    nodes, broken = dict[str, None](), []
     for gpu in status.lost_gpus:
         if gpu.kind == FaultKind.NODE_LOST:
             nodes[on_host(gpu.device.partition("/")[0], gpu.host)] = None
-        elif gpu.kind in OF_PROCESSES:
-            suspect.append(on_host(gpu.device, gpu.host))
-        else:
+        elif gpu.kind not in OF_PROCESSES:
             broken.append(on_host(gpu.device, gpu.host))
     if nodes:
         yield f"Bring back or replace {', '.join(few(nodes))}."
     if broken:
         yield f"Reset or replace GPU {', '.join(few(broken))}."
-    if suspect:
-        yield f"Test GPU {', '.join(few(suspect))} with `everstep health check`."
 
 
 def _suspects(status: JobStatus) -> Iterator[str]:

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from everstep.health.events import FaultKind
 from everstep.health.formatting import counted, duration, step_name, step_noun, with_period
 
 SAVE: Final = "save"
@@ -63,11 +64,13 @@ class Incident(msgspec.Struct, kw_only=True):
     @property
     def headline(self) -> str:
         """When and where it happened, and its cause."""
+        # A lost node cannot say how far it got, and the controller hears of steps late.
+        or_later = " or later" if self.kind == FaultKind.NODE_LOST else ""
         facts = (
             time_of_day(self.at),
             self.host and f"host {self.host}",
             self.uuid,
-            self.step is not None and step_name(self.step, self.loop),
+            self.step is not None and step_name(self.step, self.loop) + or_later,
         )
         return with_period(f"{', '.join(fact for fact in facts if fact)}: {self.cause}")
 
@@ -84,7 +87,8 @@ class Incident(msgspec.Struct, kw_only=True):
         if self.seconds is not None:
             steps = counted(self.repeated_steps, step_noun(self.loop))
             repeated = f", and repeated {steps}" if self.repeated_steps else ""
-            sentences.append(f"Training resumed after {duration(self.seconds)}{repeated}.")
+            wait = " plus the time to detect the hang" if self.kind == FaultKind.HANG else ""
+            sentences.append(f"Training resumed after {duration(self.seconds)}{wait}{repeated}.")
         return " ".join(sentences)
 
 

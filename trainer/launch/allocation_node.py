@@ -105,7 +105,8 @@ def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
                 "a directory that all nodes can write to."
             )
             end, tells = End(ExitCode.REFUSED, says), not allocation.node
-        if tells or allocation.node:
+        # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
+        if tells or allocation.node or not allocation.is_slurm:
             print(end.says, file=output if tells else sys.stderr)
     if tells and not isinstance(end, _NodeLeft) and (path := os.environ.get(END_FILE)):
         with suppress(OSError):

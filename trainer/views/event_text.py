@@ -26,15 +26,18 @@ from everstep.elastic.protocol.journal.failures import (
     AttemptFailedEntry,
     BansEntry,
     ConnectionLostEntry,
+    FailureEntry,
     FaultHealedEntry,
     FaultNotInjectedEntry,
     FaultRefusedEntry,
     ForkServerLostEntry,
     ForkServerReadyEntry,
+    HangEntry,
     PodTroubleEntry,
     QuarantinedEntry,
     QuarantineOverEntry,
     RetryEntry,
+    StalledEntry,
     StragglerEntry,
 )
 from everstep.elastic.protocol.journal.job import (
@@ -183,6 +186,8 @@ class Narrator:
         self._loop = loop
         self.history = IncidentHistory(loop, sees_steps=loop != RESTARTS)
         self._headline = ""
+        # The diagnosis of the present plan's hang, which later entries repeat.
+        self._hang = ""
         self._plan: PlanEntry | None = None
         self._explained_step = -1
 
@@ -191,7 +196,7 @@ class Narrator:
         lines = [f"Incident: {incident}" for incident in self.history.add(entry)]
         own = self._of_sign(entry) if isinstance(entry, Sign) else describe(entry, self._loop)
         if isinstance(entry, PlanEntry):
-            self._plan = entry
+            self._plan, self._hang = entry, ""
         elif isinstance(entry, RunningEntry) and (note := self._note_on_losses()):
             own = f"{own} {note}"
         return "\n".join(filter(None, (own, *lines))) or None
@@ -207,6 +212,12 @@ class Narrator:
     def _of_sign(self, sign: Sign) -> str | None:
         headline = self.history.alone(sign).headline
         match sign:
+            case HangEntry():
+                self._hang = sign.reason
+            case StalledEntry() if self._hang and sign.reason.endswith(f"; {self._hang}"):
+                return f"The deadline has passed: {sign.reason.removesuffix(f'; {self._hang}')}."
+            case FailureEntry() if self._hang and sign.evidence == self._hang:
+                return f"The process on {sign.device} was killed because it hung."
             case ScriptErrorEntry() if self._loop != RESTARTS:
                 return f"{headline}\n{sign.traceback}"
             case CheckpointUnreadableEntry():

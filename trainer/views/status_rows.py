@@ -61,6 +61,8 @@ def _verdict_rows(status: JobStatus, now: float) -> Rows:
         state = "with GPUs missing" if status.condition is Condition.DEGRADED else "with all GPUs"
     elif status.condition in (Condition.STEPPING, Condition.DEGRADED):
         state = "trying again"
+    elif status.waits_until is not None and status.condition is Condition.RECOVERING:
+        state = "waiting for GPUs"
     elif status.not_started and status.condition is Condition.STARTING:
         state = "unable to start"
     if status.since is not None:

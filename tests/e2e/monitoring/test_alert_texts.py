@@ -44,7 +44,7 @@ def test_the_alert_has_the_incident_and_the_action_of_the_status(tmp_path):
     labels |= {"host": "node0", "gpu": "node0/0", "iteration": "3"}
     annotations = {
         "summary": "gpt had a failure on node0",
-        "description": f"{rows['incident']}\nAction: {advice}",
+        "description": f"{rows['incident']}\nAction for the job as a whole: {advice}",
         "runbook": "Section EverstepFailure of everstep's docs/runbook.md",
     }
     alerts = [{"exp_labels": labels, "exp_annotations": annotations}]

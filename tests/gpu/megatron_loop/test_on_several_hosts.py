@@ -127,6 +127,8 @@ def test_the_survivor_of_two_nodes_saves_and_the_next_launch_loses_no_step(
         saved = newest_on_disk(str(save)).step
         assert saved >= job.steps()[-1]["step"]
         assert [host.process.wait(SECONDS) for host in (launch(0), launch(1))] == [0, 0], job.logs()
+    # Either node may be the one that records the outcome.
+    assert (tmp_path / "node0.out").read_text().count("\ncompleted: ") == 1
     assert job.entries("plan")[-1]["resume_step"] == saved + 1
     losses = {line["step"]: line["loss"] for line in job.steps()}
     assert losses.items() <= dict(enumerate(expected)).items()

@@ -117,8 +117,9 @@ def test_a_lost_node_is_told_once_and_is_urgent_if_the_job_waits():
     lost = [failure(100, f"node1/{n}", "node_lost", "no lease", placed=n > 0) for n in range(8)]
     waits = event("quiesce", 100), event("waiting_for_devices", 101, seconds=600.0)
     rows = shown(*BEGUN, *lost, *waits)
+    assert rows["training"].startswith("No, waiting for GPUs since")
     assert rows["action"].startswith("Needed now. Bring back or replace node1 on host dgx1. ")
-    headline = f"{WHERE} node1 was lost with all its GPUs: no lease."
+    headline = f"{WHERE[:-1]} or later: node1 was lost with all its GPUs: no lease."
     assert rows["incident"] == f"{headline} The job had to wait for GPUs." and "earlier" not in rows
     assert [*filter(None, map(Narrator("megatron").tell, lost))] == [headline]
 
@@ -134,6 +135,25 @@ def test_a_hang_that_is_over_needs_no_action():
     rows = shown(*BEGUN, hang, failure(100, "node1/0", "hang"), back, *recovered(102, 2))
     assert rows["action"].startswith("None needed") and "earlier" not in rows
     assert rows["incident"].startswith(f"{WHERE} training hung: rank 1 is stuck. The job restarted")
+    assert "after 11 s plus the time to detect the hang" in rows["incident"]
+
+
+def test_the_console_gives_a_hang_one_time_and_one_diagnosis():
+    entries = (
+        event("hang", 100, cause="stuck", devices=["node1/0"], step=9, reason="rank 1 is stuck"),
+        event("stalled", 103, reason="node0/0 has waited for 31 s; rank 1 is stuck"),
+        failure(103, "node1/0", "hang", "rank 1 is stuck"),
+    )
+    output = "\n".join(map(Narrator("megatron").tell, entries))
+    assert output.count("UTC") == output.count("is stuck") == output.count("31 s") == 1
+
+
+def test_a_halted_job_names_its_broken_gpu_once_whatever_has_halted_it():
+    error = [*recovered(102, 2, "DROP_REPLICA", 1), *raised(130, 2, "exception", "KeyError")]
+    for later in ([], error):
+        action = shown(*BEGUN, XID, *later, event("finish", 140, outcome="halted"))["action"]
+        assert action.count("Reset or replace GPU node1/0") == 1
+        assert ("Fix the error" in action) == bool(later)
 
 
 def failing_twice(kind, error):
