@@ -142,8 +142,8 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
     if status.condition not in (Condition.SAVED, Condition.INTERRUPTED):
         remedy = _AFTER_ENDING.get(status.condition) or _remedy(status)
         # The next launch would meet the broken hardware again.
-        repairs = (repair for repair in _broken_hardware(status) if repair not in remedy)
-        return Urgency.NOW, " ".join((remedy, *repairs, f"Then {_LAUNCH}."))
+        others = (repair for repair in _broken_hardware(status) if repair not in remedy)
+        return Urgency.NOW, " ".join((remedy, *others, f"Then {_LAUNCH}."))
     if was_stopped_by_user(status):
         return Urgency.NONE, f"A user has stopped the job. To continue, {_LAUNCH}."
     is_overdue = status.since is not None and now - status.since > REQUEUE_SECONDS
