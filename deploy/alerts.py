@@ -86,7 +86,7 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         jobs.ended(BAD_ENDS),
         "0m",
         "critical",
-        "{{ $labels.job }} stopped before its last step",
+        "{{ $labels.job }} stopped before its last iteration",
         "The job cannot continue by itself." + FINAL_INCIDENT + FINAL_ADVICE,
     )
     usual = jobs.value("everstep_usual_step_seconds")
@@ -101,7 +101,7 @@ def _not_training(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "critical",
         "{{ $labels.job }} is not training",
-        "The job's last step, or its start, was {{ $value | humanizeDuration }} ago."
+        "The job's last iteration, or its start, was {{ $value | humanizeDuration }} ago."
         + INCIDENT
         + ADVICE,
     )
@@ -141,7 +141,7 @@ def _not_starting(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         f"{limits.start:g}s",
         "critical",
         "{{ $labels.job }} does not start",
-        f"The job has been waiting for its nodes for over {limits.start / 60:g} minutes."
+        f"The job has not begun to train in over {limits.start / 60:g} minutes."
         + quoted(WAITING, "problem", "Cause")
         + ADVICE,
     )
@@ -221,7 +221,7 @@ def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "2m",
         "critical",
         "{{ $labels.job }} cannot save checkpoints",
-        "The last {{ $value }} saves failed, so the newest steps exist only in memory."
+        "The last {{ $value }} saves failed, so the newest iterations exist only in memory."
         + INCIDENT
         + ADVICE,
     )
@@ -252,8 +252,8 @@ def _recoveries(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         f"{lost} > 0",
         "0m",
         "critical",
-        "{{ $labels.job }} has lost committed steps",
-        'The job repeated {{ $value | printf "%.0f" }} steps, because their state was lost.'
+        "{{ $labels.job }} has lost committed iterations",
+        'The job repeated {{ $value | printf "%.0f" }} iterations, because their state was lost.'
         + INCIDENT
         + ADVICE,
     )
@@ -368,7 +368,7 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "15m",
         "warning",
         "Snapshots slow down {{ $labels.job }}",
-        "They add {{ $value | humanizePercentage }} to the step time.",
+        "They add {{ $value | humanizePercentage }} to each iteration.",
     )
     yield Alert(
         "EverstepSnapshotsRare",
@@ -378,7 +378,7 @@ def _snapshots(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "15m",
         "warning",
         "The network or host memory limits the snapshots of {{ $labels.job }}",
-        "A snapshot is taken every {{ $value }} steps, and a failure repeats about as many.",
+        "A snapshot is taken every {{ $value }} iterations, and a failure repeats about as many.",
     )
 
 
@@ -389,7 +389,7 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "critical",
         "Replicas of {{ $labels.job }} have different weights",
-        'Weight checksums differed after {{ $value | printf "%.0f" }} steps in the last hour.',
+        'Weight checksums differed after {{ $value | printf "%.0f" }} iterations in the last hour.',
     )
     yield Alert(
         "EverstepLossStaysHigh",
@@ -397,7 +397,7 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "critical",
         "{{ $labels.job }} has not recovered from a loss spike",
-        "The spike began {{ $value }} steps ago, and training continues.",
+        "The spike began {{ $value }} iterations ago, and training continues.",
     )
     yield Alert(
         "EverstepNotFinite",
@@ -405,7 +405,7 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "warning",
         "{{ $labels.job }} skips updates",
-        'Loss or gradients were not finite in {{ $value | printf "%.0f" }} steps in the last hour.',
+        'In the last hour, {{ $value | printf "%.0f" }} iterations had a NaN or an infinity.',
     )
     yield Alert(
         "EverstepLossSpike",
@@ -413,7 +413,7 @@ def _numerics(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
         "0m",
         "warning",
         "{{ $labels.job }} had a loss spike",
-        "The loss or the gradient norm jumped. Run `everstep status` to see the step.",
+        "The loss or the gradient norm jumped. Run `everstep status` to see the iteration.",
     )
     yield Alert(
         "EverstepBatchesSkipped",

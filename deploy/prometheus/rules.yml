@@ -77,7 +77,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.job }} stopped before its last step'
+      summary: '{{ $labels.job }} stopped before its last iteration'
       description: 'The job cannot continue by itself.{{ range printf "everstep_last_incident_timestamp_seconds{cluster=%q,
         namespace=%q, job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or
         on () max_over_time((0 * %[1]s + time())[1d:10s]))" | query }}{{ with .Labels.line }}
@@ -102,8 +102,8 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.job }} is not training'
-      description: 'The job''s last step, or its start, was {{ $value | humanizeDuration }} ago.{{ range
-        printf "everstep_last_incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q}" $labels.cluster
+      description: 'The job''s last iteration, or its start, was {{ $value | humanizeDuration }} ago.{{
+        range printf "everstep_last_incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q}" $labels.cluster
         $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0 * %[1]s + time())[5m:10s]))"
         | query }}{{ with .Labels.line }}
 
@@ -152,7 +152,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.job }} does not start'
-      description: 'The job has been waiting for its nodes for over 30 minutes.{{ range printf "everstep_waiting_for_agents{cluster=%q,
+      description: 'The job has not begun to train in over 30 minutes.{{ range printf "everstep_waiting_for_agents{cluster=%q,
         namespace=%q, job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or
         on () max_over_time((0 * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.problem }}
 
@@ -234,8 +234,8 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.job }} cannot save checkpoints'
-      description: 'The last {{ $value }} saves failed, so the newest steps exist only in memory.{{ range
-        printf "everstep_last_incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q}" $labels.cluster
+      description: 'The last {{ $value }} saves failed, so the newest iterations exist only in memory.{{
+        range printf "everstep_last_incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q}" $labels.cluster
         $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0 * %[1]s + time())[5m:10s]))"
         | query }}{{ with .Labels.line }}
 
@@ -272,11 +272,11 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: '{{ $labels.job }} has lost committed steps'
-      description: 'The job repeated {{ $value | printf "%.0f" }} steps, because their state was lost.{{
-        range printf "everstep_last_incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q}" $labels.cluster
-        $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0 * %[1]s + time())[5m:10s]))"
-        | query }}{{ with .Labels.line }}
+      summary: '{{ $labels.job }} has lost committed iterations'
+      description: 'The job repeated {{ $value | printf "%.0f" }} iterations, because their state was
+        lost.{{ range printf "everstep_last_incident_timestamp_seconds{cluster=%q, namespace=%q, job=%q}"
+        $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
+        * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.line }}
 
         Latest incident: {{ . }}{{ end }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q,
         job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
@@ -443,7 +443,7 @@ groups:
       severity: warning
     annotations:
       summary: Snapshots slow down {{ $labels.job }}
-      description: They add {{ $value | humanizePercentage }} to the step time.
+      description: They add {{ $value | humanizePercentage }} to each iteration.
       runbook: Section EverstepSnapshotsCostly of everstep's docs/runbook.md
   - alert: EverstepSnapshotsRare
     expr: "max by (cluster, namespace, job) (everstep_snapshot_interval_steps{}) > 1.5\n  and max by (cluster,\
@@ -456,7 +456,7 @@ groups:
       severity: warning
     annotations:
       summary: The network or host memory limits the snapshots of {{ $labels.job }}
-      description: A snapshot is taken every {{ $value }} steps, and a failure repeats about as many.
+      description: A snapshot is taken every {{ $value }} iterations, and a failure repeats about as many.
       runbook: Section EverstepSnapshotsRare of everstep's docs/runbook.md
   - alert: EverstepReplicasUnequal
     expr: sum by (cluster, namespace, job) (increase(everstep:replicas_unequal_total{}[1h])) > 0
@@ -465,7 +465,8 @@ groups:
       severity: critical
     annotations:
       summary: Replicas of {{ $labels.job }} have different weights
-      description: Weight checksums differed after {{ $value | printf "%.0f" }} steps in the last hour.
+      description: Weight checksums differed after {{ $value | printf "%.0f" }} iterations in the last
+        hour.
       runbook: Section EverstepReplicasUnequal of everstep's docs/runbook.md
   - alert: EverstepLossStaysHigh
     expr: "max by (cluster, namespace, job) (everstep_loss_spike_steps{}) > 50\n  unless (max by (cluster,\
@@ -477,7 +478,7 @@ groups:
       severity: critical
     annotations:
       summary: '{{ $labels.job }} has not recovered from a loss spike'
-      description: The spike began {{ $value }} steps ago, and training continues.
+      description: The spike began {{ $value }} iterations ago, and training continues.
       runbook: Section EverstepLossStaysHigh of everstep's docs/runbook.md
   - alert: EverstepNotFinite
     expr: sum by (cluster, namespace, job) (increase(everstep:updates_skipped_total{}[1h])) > 0
@@ -486,8 +487,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} skips updates'
-      description: Loss or gradients were not finite in {{ $value | printf "%.0f" }} steps in the last
-        hour.
+      description: In the last hour, {{ $value | printf "%.0f" }} iterations had a NaN or an infinity.
       runbook: Section EverstepNotFinite of everstep's docs/runbook.md
   - alert: EverstepLossSpike
     expr: sum by (cluster, namespace, job) (increase(everstep:loss_spikes_total{}[15m])) > 0
@@ -496,7 +496,7 @@ groups:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} had a loss spike'
-      description: The loss or the gradient norm jumped. Run `everstep status` to see the step.
+      description: The loss or the gradient norm jumped. Run `everstep status` to see the iteration.
       runbook: Section EverstepLossSpike of everstep's docs/runbook.md
   - alert: EverstepBatchesSkipped
     expr: sum by (cluster, namespace, job) (increase(everstep:batches_skipped_total{}[1h])) > 0

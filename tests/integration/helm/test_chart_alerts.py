@@ -14,7 +14,7 @@ OWN = {"namespace": "prod", "job": "run1", "severity": "critical"}
 def not_starting(cause=""):
     annotations = {
         "summary": "run1 does not start",
-        "description": f"The job has been waiting for its nodes for over 30 minutes.{cause}",
+        "description": f"The job has not begun to train in over 30 minutes.{cause}",
         "runbook": "Section EverstepNotStarting of everstep's docs/runbook.md",
         "runbook_url": f"{RUNBOOK}#everstepnotstarting",
     }
