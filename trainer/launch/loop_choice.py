@@ -40,7 +40,7 @@ class ScriptJob(NamedTuple):
     flags: Flags | None = None
     """The flags that were read for Megatron's loop."""
     why: str = ""
-    """A phrase that says why this training loop was chosen, or "" if the command named the loop."""
+    """A phrase that says why the job has its loop, or "" if that was named or is the default."""
     is_default: bool = False
     """Whether Megatron's loop was chosen only because it is the default."""
     is_resumed: bool = False
@@ -65,9 +65,8 @@ class ScriptJob(NamedTuple):
 
     @property
     def choice(self) -> str:
-        """A sentence that names the job's loop and the reason for it."""
-        name = "Megatron" if self.config.on_megatron_loop else "everstep"
-        return f"The job runs on {name}'s loop, because {self.why.removesuffix('.')}."
+        """A sentence that says why the job has everstep's loop."""
+        return f"The job runs on everstep's loop, because {self.why.removesuffix('.')}."
 
     @property
     def warning(self) -> str:
@@ -169,7 +168,7 @@ def _new_job(command: Command) -> ScriptJob:
         with suppress(ModelRefused, ConfigError):
             command.try_own_loop()
             return command.on("everstep")._replace(why=job.flags.missing)
-    return job._replace(why="that is the default on GPUs", is_default=True)
+    return job._replace(is_default=True)
 
 
 def _with_own_training(command: Command) -> ScriptJob | None:
@@ -196,9 +195,8 @@ def _after_refusal(command: Command, refusal: str) -> ScriptJob:
     try:
         command.try_own_loop()
         return command.on("everstep")._replace(why=f"Megatron's loop refuses it: {refusal}")
-    except (ModelRefused, ConfigError) as error:
-        if str(error) != refusal:
-            refusal = f"On Megatron's loop: {refusal}\nOn everstep's loop: {error}"
+    except (ModelRefused, ConfigError):
+        # Whoever wants the frozen loop gets its refusal with --loop everstep.
         raise ModelRefused(refusal) from None
 
 

@@ -47,7 +47,7 @@ def test_flags_that_need_gpus_and_kernels_become_a_job(tmp_path):
         f"--tensorboard-dir {tmp_path}/curves",
         "--moe-token-dispatcher-type flex --moe-router-dtype fp32 --tp-comm-overlap",
     )
-    assert "# The job runs on Megatron's loop, because that is the default on GPUs" in output
+    assert job["script"]["fallback"]
     assert "# If a GPU is lost, spares take the lost ranks" in output
     assert "# --enable-ft-package: Switched off" in output
     assert job["script"]["loop"] == "megatron" and job["script"]["world_size"] == 32
@@ -88,8 +88,8 @@ def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "run/steps.jsonl").write_text('{"step": 0}\n')
     (tmp_path / "run/config.yaml").write_text("script: {loop: megatron}")
-    job, output = dry_run(tmp_path, "", STEPS)
-    assert job["script"]["loop"] == "megatron" and "run began on it" in output
+    job, _ = dry_run(tmp_path, "", STEPS)
+    assert job["script"]["loop"] == "megatron" and "fallback" not in job["script"]
 
 
 @pytest.mark.parametrize(

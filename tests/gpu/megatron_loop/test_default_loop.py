@@ -15,7 +15,7 @@ FLAGS = SMALL, "--train-iters 3 --hidden-dropout 0 --attention-dropout 0"
 
 def test_a_script_runs_on_megatrons_loop(tmp_path):
     job = run_job(tmp_path, *FLAGS, gpus=1, options="", transformer_engine=True)
-    assert "runs on Megatron's loop, because that is the default on GPUs" in job.run.output
+    assert "'s loop" not in job.run.output
     assert (job.run.summary["outcome"], job.run.summary["loop"]) == ("completed", "megatron")
 
 

@@ -9,9 +9,7 @@ LONGER = "--train-iters 5 --override-opt_param-scheduler"
 
 def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_path):
     first = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run
-    assert first.exit_code == 0 and "# The job runs on Megatron's loop" in first.output, (
-        first.output
-    )
+    assert first.exit_code == 0 and first.summary["loop"] == "megatron", first.output
     assert (tmp_path / "saved/iter_0000003").is_dir(), "ranks have the launcher's working directory"
 
     again = run_job(tmp_path, *FLAGS, "--train-iters 3", options="").run

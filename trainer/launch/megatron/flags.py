@@ -104,7 +104,7 @@ def read_flags(script: Script, *folders: str) -> Flags:
 def try_own_loop(script: Script) -> None:
     """Raise ModelRefused if everstep's loop cannot read a script, and spare the user's files."""
     function = "everstep.trainer.inspection.read_process:try_own_loop"
-    run_in_subprocess(function, msgspec.json.encode(script), bool, "trying everstep's loop")
+    run_in_subprocess(function, msgspec.json.encode(script), bool, "reading the script again")
 
 
 def keeping_save(

@@ -164,11 +164,11 @@ def test_a_missing_package_chooses_eversteps_loop_only_if_that_accepts_the_job(m
     assert machine.loop() == "megatron"
 
 
-def test_a_script_that_megatrons_loop_refuses_gets_eversteps_or_both_refusals(machine):
+def test_a_script_that_megatrons_loop_refuses_gets_eversteps_or_that_refusal(machine):
     machine.refusals["megatron"] = "megatron-core is too old"
     assert machine.loop() == "everstep"
     machine.refusals["everstep"] = "no dropout"
-    with pytest.raises(ModelRefused, match=r"too old\nOn everstep's loop: no dropout"):
+    with pytest.raises(ModelRefused, match=r"^megatron-core is too old$"):
         machine.loop()
 
 
@@ -212,7 +212,7 @@ def test_a_refusal_that_only_quotes_an_io_error_decides_the_loop(machine):
 def test_the_file_of_a_dry_run_falls_back_to_the_job_that_eversteps_loop_would_have(machine):
     own = "job=mine", "health.lease_seconds=9"
     path, trains = machine.written(*own), Use(trains=True)
-    assert "# The job runs on Megatron's loop, because that is the default" in path.read_text()
+    assert "'s loop" not in path.read_text()
     on_gpus = load_for(trains, path, [])
     assert on_gpus.on_megatron_loop and not on_gpus.script.fallback
     assert load_for(Use(), path, ["train.steps=7"]).train.weight_decay == 0.1
