@@ -47,6 +47,7 @@ nav:
       - simulate.md
       - examples.md
       - example-megatron_script.md
+      - example-smollm2.md
   - Your script:
       - workloads.md
       - forks.md
