@@ -92,7 +92,7 @@ def _reference(
 def _rank(connection: Connection, rank: int, size: int, address: str, name: str, file: str) -> None:
     config = _configuration(name)
     device, groups = joined(config, rank, size, address)
-    wanted, whole = torch.load(Path(file), device)
+    wanted, whole = torch.load(Path(file), device, weights_only=True)
     layout = with_active(full_layout(model_metadata(config).counts, 4, 1).replicas[0], ACTIVE)
     loss, part, state = computed(config, layout, ACTIVE[rank], groups.world, device)
     give(connection, (abs(loss - wanted), worst(state, part, whole, groups.world)))
