@@ -65,7 +65,9 @@ class ScriptJob(NamedTuple):
 
     @property
     def choice(self) -> str:
-        """A sentence that says why the job has everstep's loop."""
+        """A sentence that says why the job was given everstep's loop, or "" if it was not."""
+        if self.config.on_megatron_loop or not self.why:
+            return ""
         return f"The job runs on everstep's loop, because {self.why.removesuffix('.')}."
 
     @property

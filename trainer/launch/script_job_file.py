@@ -73,7 +73,7 @@ def _settings(job: ScriptJob) -> dict[str, Any]:
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
     """Yield notes on why a job has the frozen loop, and on what a lost GPU would cost."""
-    if not job.config.on_megatron_loop and job.why not in ("", NO_GPUS):
+    if job.choice and job.why != NO_GPUS:
         yield job.warning or job.choice
     if launch.is_dry_run:
         yield from loop_of(job.config).dry_run_notes()

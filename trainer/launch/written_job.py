@@ -85,7 +85,7 @@ def load_for(
         job = chosen_job(written)
     if job.flags:
         final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
-    if not job.config.on_megatron_loop:
+    if job.choice:
         print(job.warning if use.trains and job.warning else job.choice, file=sys.stderr)
     return job.config
 
