@@ -34,7 +34,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: fires, severity: critical}
             exp_annotations:
-              summary: fires stopped before its last step
+              summary: fires stopped before its last iteration
               runbook: Section EverstepHalted of everstep's docs/runbook.md
               description: |-
                 The job cannot continue by itself.

@@ -24,7 +24,7 @@ def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch
     monkeypatch.setenv("WITH_FAULT_TOLERANCE", "1")
     job = run_recipe(tmp_path, gpus=3, spares=1, faults=[kill(3, "backward", 1)], options="")
     check_in_place(job, reference, kept=[1])
-    assert "runs on Megatron's loop" in job.run.output
+    assert job.run.summary["loop"] == "megatron"
     for name in "ft", "inprocess_restart":
         assert f"config.{name}: Switched off" in job.run.output
     assert job.entries("plan")[-1]["state_source"] == "peers"
