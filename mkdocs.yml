@@ -76,6 +76,7 @@ nav:
       - snapshots.md
       - in-place.md
       - fewer-replicas.md
+      - parallelism.md
       - reduced-tp.md
       - hardware.md
   - Reference:

@@ -12,7 +12,7 @@ from tests.e2e.monitoring.conftest import program
 
 ROOT = Path(__file__).parents[3]
 RIGHT_PAGES = {
-    "fault tolerance": "fault-tolerance",
+    "fault tolerance": "failures",
     "resume": "resume",
     "distributed optimizer": "parallelism",
     "expert parallel": "parallelism",
@@ -86,5 +86,5 @@ def test_each_term_finds_its_page_first(site: Path, tmp_path: Path) -> None:
 
 def test_no_page_loads_anything_from_another_host(site: Path) -> None:
     remote = re.compile(r'<(?:script|link|img|iframe)\b[^>]*(?:src|href)="(?:https?:)?//[^>]*>')
-    pages = (page.read_text(encoding="utf-8") for page in site.glob("*.html"))
+    pages = (page.read_text(encoding="utf-8") for page in site.rglob("*.html"))
     assert [tag for page in pages for tag in remote.findall(page)] == []
