@@ -194,6 +194,10 @@ class NodeDevices:
         # A device that computes wrong results would do so for a new worker too.
         is_wrong = isinstance(worker.killed_for, Fenced) and worker.killed_for.kind is FaultKind.SDC
         heal = None if is_broken or is_wrong else 0
+        if fired is not None and self._has_real_error(member.device):
+            # The real error is reported, but its end does not end the injected fault.
+            until = self._faults[fired.fault].heal_at_step
+            device.heals_at, device.is_out = until or None, until is None
         if is_broken:
             fired = device.injected
         if fired is not None:
@@ -364,8 +368,12 @@ class NodeDevices:
         for device, heals_at in lost.items():
             if reached >= heals_at:
                 self.by_id[device].heals_at = None
-                effects += self._readmit(device)
+                if not self._has_real_error(device):
+                    effects += self._readmit(device)
         return effects
+
+    def _has_real_error(self, id: DeviceId) -> bool:
+        return id in self._hardware.failed and self.by_id[id].injected is None
 
     def heal_now(self, fault: int) -> list[Effect]:
         """Use the devices again that an injected fault disabled, unless they have a real fault."""
@@ -377,8 +385,7 @@ class NodeDevices:
         has_node = known.is_of_hardware and not known.fires_once
         effects: list[Effect] = []
         for id, device in self.by_id.items():
-            has_other_trouble = id in self._hardware.failed and device.injected is None
-            if not (has_node if has_other_trouble else device.held_by == fault):
+            if not (has_node if self._has_real_error(id) else device.held_by == fault):
                 continue
             device.held_by, device.heals_at, device.is_out = None, None, False
             effects += self._readmit(id)
