@@ -458,7 +458,8 @@ class AgentMachine:
         self.stop = stop
         departure = Departure.SAVED if stop.outcome == "saved" else Departure.JOB_OVER
         # A job fails when everstep itself breaks, which leaves the leader no chance to save.
-        return self._end(departure, saves=stop.outcome == "failed" and bool(self._snapshots))
+        saves = stop.outcome == "failed" or stop.saves_snapshots
+        return self._end(departure, saves=saves and bool(self._snapshots))
 
     def _end(self, departure: Departure | None, *, saves: bool = False) -> list[Effect]:
         self.state = State.ENDED

@@ -49,7 +49,9 @@ class Ending:
         self.asked_in, self.asked_at = generation, at
 
 
-def end(phases: Phases, outcome: str, reason: str) -> list[Effect]:
+def end(
+    phases: Phases, outcome: str, reason: str, *, saves_snapshots: bool = False
+) -> list[Effect]:
     """End the job."""
     phases.move(Transition.COMPLETE if outcome == "completed" else Transition.HALT)
-    return [Send(Stop(reason, outcome)), Finish(outcome, reason)]
+    return [Send(Stop(reason, outcome, saves_snapshots)), Finish(outcome, reason)]

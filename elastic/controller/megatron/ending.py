@@ -234,7 +234,9 @@ class MegatronEnding:
             return end(job.phases, "completed", f"all {steps} iterations are committed")
         return self.finish(State(ended.step))
 
-    def finish(self, state: State | None, problem: str = "") -> list[Effect]:
+    def finish(
+        self, state: State | None, problem: str = "", *, saves_snapshots: bool = False
+    ) -> list[Effect]:
         """End the job now, and report whether its final training state was saved to disk.
 
         `state` is that final state, or None for the state after the last committed step. `problem`
@@ -248,4 +250,4 @@ class MegatronEnding:
         elif problem:
             reason += f"; its last checkpoint could not be saved: {problem}"
         entries = [HaltEntry(reason=reason)] if outcome == "halted" else []
-        return [*entries, *end(job.phases, outcome, reason)]
+        return [*entries, *end(job.phases, outcome, reason, saves_snapshots=saves_snapshots)]

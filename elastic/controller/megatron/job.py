@@ -519,7 +519,8 @@ class MegatronJob(Job):
             if not self._search.is_blind(now):
                 return result + waits
             self._end.begin("halted", self.saves.location_fails)
-            return result + self._end.finish(None)
+            # Absent nodes may yet return with the last committed step, unless it is to be undone.
+            return result + self._end.finish(None, saves_snapshots=not self._states.rollback)
         if (decided := self._rollbacks.decide()) is not None:
             return result + decided + self.plan_now(now)
         state = self._states.to_load()

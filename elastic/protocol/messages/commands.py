@@ -92,6 +92,8 @@ class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
 
     reason: str
     outcome: str
+    saves_snapshots: bool = False
+    """Whether each agent writes all its snapshots, as the leader could not choose one."""
 
 
 class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):

@@ -18,11 +18,13 @@ from everstep.elastic.controller.megatron.snapshot_requests import SnapshotReque
 
 CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
 SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "40")))
+RARE_SEEDS = 394, 1850
+"""An XID coincides with an injected kill, and a job halts while storage and all nodes are away."""
 WORLDS = MegatronWorld, InPlaceWorld, GuestWorld, SpikeWorld, UpdateWorld, ScaledMegatronWorld
 
 
 def seeds_with_intervals(monkeypatch):
-    for seed in SEEDS:
+    for seed in SEEDS if CHOSEN else sorted({*SEEDS, *RARE_SEEDS}):
         monkeypatch.setattr(MegatronWorld, "snapshot_interval", 2 + seed % 5)
         yield seed
 
