@@ -13,7 +13,7 @@ from typing import Any
 
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.stored_job import request_stop
-from everstep.elastic.protocol.keys import decode, key_of
+from everstep.elastic.protocol.keys import decode, stop_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.store.port import Store
 
@@ -73,7 +73,7 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
 
 async def wait_until_over(store: Store, job: str) -> Stop:
     """Wait until the job is over, and return the leader's Stop message."""
-    key = key_of(job, Stop("", ""))
+    key = stop_key(job)
     found = await store.get_prefix(key)
     value = found.values.get(key)
     async with aclosing(store.watch(key, after=found.revision)) as changes:

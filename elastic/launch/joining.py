@@ -23,9 +23,9 @@ from everstep.elastic.protocol.keys import (
     applied_file_key,
     decode,
     file_key,
-    key_of,
     launcher_key,
     resumed_key,
+    stop_key,
 )
 from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.store.port import AlreadyExists, Guard, GuardFailed, LeaseLost, Store
@@ -58,7 +58,7 @@ async def until_resumed(store: Store, job: str) -> None:
 
 
 async def _may_resume(store: Store, job: str) -> bool:
-    key = key_of(job, Stop("", ""))
+    key = stop_key(job)
     stop = decode(job, key, value) if (value := await store.get(key)) else None
     is_unfinished = isinstance(stop, Stop) and stop.outcome in ("saved", "interrupted")
     return is_unfinished and not await is_stopped_by_user(store, job)
@@ -67,7 +67,7 @@ async def _may_resume(store: Store, job: str) -> bool:
 async def _has_other_file(store: Store, job: str, mine: bytes) -> bool:
     """Return whether the job has not ended, and runs with another file than `mine`."""
     theirs = await store.get(applied_file_key(job)) or await store.get(file_key(job))
-    return theirs not in (None, mine) and await store.get(key_of(job, Stop("", ""))) is None
+    return theirs not in (None, mine) and await store.get(stop_key(job)) is None
 
 
 async def _free_if_unused(store: Store, job: str, mine: bytes) -> bool:

@@ -18,11 +18,10 @@ from everstep.elastic.protocol.keys import (
     PLANS,
     REFUSALS,
     job_prefix,
-    key_of,
     refusal_key,
     resumed_key,
+    stop_key,
 )
-from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.store.port import Store
 
 ATTEMPTS, TRANSIENT_ATTEMPTS = 3, 10
@@ -84,7 +83,7 @@ async def _is_running(store: Store, job: str) -> bool:
         return True
     # A job that has lost all its agents waits for them until its controller ends it.
     has_started = bool((await store.get_prefix(job_prefix(job) + PLANS)).values)
-    return has_started and await store.get(key_of(job, Stop("", ""))) is None
+    return has_started and await store.get(stop_key(job)) is None
 
 
 def describe_refusals(refusals: Sequence[Refusal]) -> str:

@@ -21,8 +21,7 @@ from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, OtherJob
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.keys import file_key, folder_key, key_of, settings_key
-from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.protocol.keys import file_key, folder_key, settings_key, stop_key
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import AlreadyExists, Store
 
@@ -84,7 +83,7 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
     `Owner` for each, or an empty list if the job is over or a launcher manages the directories.
     Raises OtherJob if a directory differs.
     """
-    if run.is_launched or await store.get(key_of(run.job, Stop("", ""))) is not None:
+    if run.is_launched or await store.get(stop_key(run.job)) is not None:
         return []
     folders = {LOCATION: run.checkpoint.location} if run.checkpoint.is_on else {}
     if with_files and str(run.run_dir.absolute()) not in folders.values():

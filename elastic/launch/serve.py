@@ -55,8 +55,8 @@ from everstep.elastic.protocol.keys import (
     controller_key,
     decode,
     job_prefix,
-    key_of,
     refusal_key,
+    stop_key,
 )
 from everstep.elastic.protocol.messages import AgentRecord, Stop
 from everstep.elastic.run_files.journal import Listener
@@ -233,7 +233,7 @@ async def until_drained(store: Store, job: str) -> None:
                 store.get_prefix(job_prefix(job) + AGENTS), STORE_SECONDS
             )
             agents = (decode(job, key, value) for key, value in found.values.items())
-            is_over = await store.get(key_of(job, Stop("", ""))) is not None
+            is_over = await store.get(stop_key(job)) is not None
             if not is_over and not any(
                 isinstance(agent, AgentRecord) and agent.draining for agent in agents
             ):

@@ -25,6 +25,7 @@ from everstep.elastic.protocol.keys import (
     leader_key,
     node_of_agent,
     start_key,
+    stop_key,
     token_key,
 )
 from everstep.elastic.protocol.messages import DrainRequested, DrainSource, Stop, StopRequested
@@ -83,7 +84,7 @@ class StoredJob:
         name = None if value is None else value.decode(errors="replace")
         if key == leader_key(job):
             self.leader = name
-        elif key == key_of(job, Stop("", "")):
+        elif key == stop_key(job):
             message = None if value is None else decode(job, key, value)
             self.stop = message if isinstance(message, Stop) else None
         elif name is None:
@@ -197,7 +198,7 @@ async def _released(
 
 async def tell_if_over(store: Store, job: str, notify: Notify) -> None:
     """Tell the user how to resume the job if it is already over, since its processes will exit."""
-    if await store.get(key_of(job, Stop("", ""))) is not None:
+    if await store.get(stop_key(job)) is not None:
         notify(f"Job {job} is already over. To resume it, free its name with `everstep stop`.")
 
 

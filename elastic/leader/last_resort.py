@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key
+from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key, stop_key
 from everstep.elastic.protocol.messages import (
     AgentRecord,
     NodeProgress,
@@ -154,7 +154,7 @@ class LastResort:
 
     async def is_over(self) -> bool:
         """Return whether the job has ended."""
-        return await self._store.get(key_of(self._job, Stop("", ""))) is not None
+        return await self._store.get(stop_key(self._job)) is not None
 
     async def has_begun(self) -> bool:
         """Return whether the job has a plan, so that ranks may be training."""

@@ -120,6 +120,11 @@ def job_prefix(job: str) -> str:
     return f"/everstep/{job}/"
 
 
+def stop_key(job: str) -> str:
+    """Return the key of the leader's `Stop` message, which exists once the job is over."""
+    return job_prefix(job) + _PATHS[Stop]
+
+
 def leader_key(job: str) -> str:
     """Return the store key that holds the active controller's name (`elastic.leader.election`)."""
     return f"{job_prefix(job)}leader"

@@ -30,13 +30,14 @@ from everstep.elastic.protocol.keys import (
     leader_key,
     position_key,
     settings_key,
+    stop_key,
 )
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.store.memory import MemoryLease, MemoryStore
 
 TIMEOUT_SECONDS = 30.0
 """Spent only by a test that fails."""
-STOP = key_of("job", Stop("", ""))
+STOP = stop_key("job")
 REQUEST = key_of("job", StopRequested(""))
 
 

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.launch.refusals import describe_refusals, read_refusals
-from everstep.elastic.protocol.keys import agent_key, key_of, plan_key, resumed_key
+from everstep.elastic.protocol.keys import agent_key, plan_key, resumed_key, stop_key
 from everstep.elastic.protocol.messages import Stop
 from everstep.elastic.protocol.messages.requests import ASKED
 from everstep.elastic.run_files.not_started import NOTE, note_not_started, why_not_started
@@ -89,7 +89,7 @@ def test_refused_nodes_never_end_a_job_that_has_an_agent(store):
 def test_a_job_that_has_lost_all_agents_waits_for_as_long_as_its_controller(store):
     asyncio.run(store.put(plan_key("run1", 40), b""))
     assert rounds_until_given_up(range(4), NO_MOUNT) is None
-    asyncio.run(store.put(key_of("run1", Stop("", "")), b""))
+    asyncio.run(store.put(stop_key("run1"), b""))
     assert rounds_until_given_up(range(4), NO_MOUNT) == 1
 
 
