@@ -116,12 +116,14 @@ class Progress:
 
     def training_log(self, call: Callable[[], Any], loss_dict: dict[str, Tensor], **_: Any) -> Any:
         """Record the iteration. Reading its loss waits for the GPU, as Megatron's log does."""
-        result, loss = call(), float(loss_dict["lm loss"])
+        result = call()
+        # Only the last pipeline stage has a loss.
+        loss = float(loss_dict["lm loss"]) if loss_dict else None
         _record("step", iteration=self._iteration, began=self._began, loss=loss)
         return result
 
 
-def _record(event: str, **fields: float | str) -> None:
+def _record(event: str, **fields: float | str | None) -> None:
     if os.environ.get("EVERSTEP_WARM_UP"):
         return
     args = get_args()
