@@ -44,7 +44,8 @@ def test_a_job_recovers_from_a_checkpoint_if_snapshots_lack_a_name(stock, tmp_pa
 
 
 @pytest.mark.chaos
-def test_ranks_whose_megatrons_have_different_features_do_not_train(tmp_path):
+def test_ranks_whose_megatrons_have_different_features_do_not_train_together(tmp_path):
     job = run_job(tmp_path, SMALL, LOCAL_LAYERS, patches=[partial(remove_names, but_in=0)])
     assert "Install the same Megatron on all nodes" in job.run.output
-    assert job.run.summary["outcome"] != "completed"
+    # If the same rank raises twice, the job continues without it.
+    assert all(line["degrees"] == [[1]] for line in job.run.steps)

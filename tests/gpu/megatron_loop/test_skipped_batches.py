@@ -32,21 +32,22 @@ def test_virtual_stages_skip_the_first_and_last_iterations_and_still_save(tmp_pa
     assert saved_iteration(job) == 5
 
 
-def test_a_guest_skips_whole_batches_among_smaller_ones(tmp_path):
-    flags = "--tensor-model-parallel-size 2 --train-iters 7 --eval-iters 0 --samples 400"
+def test_a_guest_skips_whole_batches_between_a_smaller_and_a_larger_one(tmp_path):
+    flags = """--tensor-model-parallel-size 2 --global-batch-size 18 --train-iters 7 --eval-iters 0
+    --samples 400"""
     settings, faults = [*TOLERANCE, "data.leave_out=[3,4]"], [kill(2, "backward", 1)]
     job = guests.run_with_guests(
         tmp_path,
         guests.FLAGS,
         flags,
-        gpus=4,
+        gpus=6,
         settings=settings,
         faults=faults,
         patches=[forget_abandoned_samples],
     )
-    assert guests.degrees(job) == [[2, 2], [2, 1]], job.run.output
-    before = {0: range(8), 1: range(8, 16), 2: range(16, 23)}
-    check_samples(job, before | {5: range(39, 46), 6: range(46, 53)})
+    assert guests.degrees(job) == [[2, 2, 2], [2, 1, 2]], job.run.output
+    before = {0: range(18), 1: range(18, 36), 2: range(36, 53)}
+    check_samples(job, before | {5: range(89, 108), 6: range(108, 126)})
 
 
 def test_bridge_skips_them_besides_the_recipes_own(stock, tmp_path):
