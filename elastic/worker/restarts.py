@@ -67,7 +67,7 @@ class RankEnded:
     how: str = ""
     by_sigkill: bool = False
     by_network: bool = False
-    """Whether torch aborted it, as it does for a coalesced collective on a broken connection."""
+    """Whether a broken connection crashed it, as in a coalesced collective or in ncclCommSplit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,7 +395,7 @@ class Restarts:
     def _report_network_error(self, how: str) -> list[Effect]:
         if self._run is None or self.stage is Stage.KILLED:
             return []
-        self._why_new, self._is_by_choice = "torch aborted it after a network error", True
+        self._why_new, self._is_by_choice = "it crashed after a network error", True
         return [ConnectionLost(self._run.plan.generation, self._member, how)]
 
     def _kill(self, now: float) -> list[Effect]:

@@ -15,7 +15,7 @@ from tests.e2e.torchrun.jobs import until
 from tests.gpu.megatron_loop import guests
 from tests.gpu.megatron_loop.jobs import check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT
-from tests.gpu.real_nccl.bare_ranks import IS_NCCL2, IS_OLDEST_TORCH
+from tests.gpu.real_nccl.bare_ranks import IS_EAGER, IS_NCCL2, IS_OLDEST_TORCH
 from tests.gpu.real_nccl.operations import break_network
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
@@ -144,6 +144,33 @@ def test_a_rank_that_connects_to_a_lost_node_is_replaced_without_blame(stock, tm
     assert [it["device"] for it in job.entries("failure")] == ["node0/1"]
     assert "it was connecting to another rank" in str(job.entries("ranks_kept"))
     assert not job.entries("bans")
+
+
+def disconnect_before_a_split():
+    """A patch: rank 1 closes its connections, and rank 0 creates a group that it is not in."""
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+
+    begin, idle = Steps.step_begins, Path("idle")
+
+    def beginning(steps, number):
+        if number == STEP and steps._assignment.plan.generation == 1:
+            torch.cuda.synchronize()
+            if dist.get_rank() == 0:
+                idle.touch()
+                dist.new_group([1])
+            until(idle.exists)
+            dist.group.WORLD.abort()
+            until(lambda: steps._watch.interruption.has_come)
+        begin(steps, number)
+
+    Steps.step_begins = beginning
+
+
+@pytest.mark.skipif(not IS_EAGER, reason="torch does not split groups from the world")
+def test_a_rank_that_crashes_in_a_failed_split_is_replaced_without_blame(stock, tmp_path):
+    job = run_job(tmp_path, FLAGS, patches=[disconnect_before_a_split])
+    check_same_bits(job, stock(FLAGS, ranks=2))
+    check_nobody_is_blamed(job)
 
 
 @pytest.mark.chaos

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import linecache
 import os
 import re
 import signal
@@ -26,6 +27,7 @@ _EXCEPTION: Final = re.compile(
 _OF_A_PEER: Final = re.compile(
     r"Dist(Backend|Network|Store)Error(?!.*invalid (usage|argument))|watchdog thread terminated"
 )
+_CRASHED_FRAME: Final = re.compile(r'Current thread .*\n\s*File "(.*)", line (\d+)')
 _SHELLS_SIGNALS: Final = {128 + number: -number for number in (*CRASH_SIGNALS, signal.SIGKILL)}
 """The exit codes with which a shell passes on that its command was killed."""
 
@@ -72,9 +74,22 @@ def cause_of(status: int, output: Sequence[str]) -> tuple[Cause, str]:
     return Cause.SIGNAL if status < 0 else Cause.SCRIPT, said
 
 
-def fatal_network_error(output: Sequence[str]) -> str:
-    """Return the network error that aborted a process as an uncaught C++ exception, or ""."""
+def fatal_network_error(status: int, output: Sequence[str]) -> str:
+    """Return the network error that crashed a process instead of being raised, or ""."""
+    # If a peer is lost during ncclCommSplit, the members of the new group get an error, but NCCL
+    # crashes on all other ranks.
+    if status == -signal.SIGSEGV and "perform_nocolor_split" in _crashed_statement(output):
+        return "NCCL crashed in ncclCommSplit, as it does when a peer is unreachable"
     uncaught = next((line for line in reversed(output) if "what():" in line), "")
-    if not is_network_error(uncaught):
+    if status != -signal.SIGABRT or not is_network_error(uncaught):
         return ""
     return gist(uncaught.partition("what():")[2].strip())
+
+
+def _crashed_statement(output: Sequence[str]) -> str:
+    """Return the line of source code at which `faulthandler` saw a process crash, or ""."""
+    frames = _CRASHED_FRAME.findall("\n".join(output))
+    if not frames:
+        return ""
+    path, number = frames[-1]
+    return linecache.getline(path, int(number))

@@ -8,7 +8,7 @@ of the job's command.
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
 same code or signal, so that the agent sees the original failure. Neither holds for a process that
-leaves the script, rests or warms up, nor for one that torch aborts after a network error.
+leaves the script, rests or warms up, nor for one that a network error crashes.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate, Update
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
-from everstep.health.classify import describe_exit
+from everstep.health.classify import CRASH_SIGNALS, describe_exit
 from everstep.health.command_watch import CommandWatch
 from everstep.health.heartbeat import Activity, ActivityLog
 from everstep.health.probes.process import read_error
@@ -261,8 +261,8 @@ class Supervisor:
         status = status_behind_shell(code) if self._config.script.wrapper else code
         how = read_error(self._spec.error_file) or describe_exit(status)
         ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
-        output = output_since(self._output_begins) if status == -signal.SIGABRT else []
-        if error := fatal_network_error(output):
+        output = output_since(self._output_begins) if -status in CRASH_SIGNALS else []
+        if error := fatal_network_error(status, output):
             ended = restarts.RankEnded(error, by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)

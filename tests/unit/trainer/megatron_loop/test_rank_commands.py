@@ -2,8 +2,10 @@
 
 import os
 import re
+import signal
 import subprocess
 import sys
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
@@ -105,6 +107,16 @@ def test_numa_binding_takes_torchs_cpus_or_warns(monkeypatch, capsys):
 
 def test_only_an_uncaught_network_error_excuses_an_abort():
     error = f"NCCL Error 6: {REMOTE}"
-    assert fatal_network_error([f"  what():  {error}", "Fatal Python error: Aborted"]) == error
-    assert not fatal_network_error([f"RuntimeError: {error}", "free(): invalid pointer"])
-    assert not fatal_network_error([f"{WATCHDOG} ncclInternalError"])
+    excuse = partial(fatal_network_error, -signal.SIGABRT)
+    assert excuse([f"  what():  {error}", "Fatal Python error: Aborted"]) == error
+    assert not excuse([f"RuntimeError: {error}", "free(): invalid pointer"])
+    assert not excuse([f"{WATCHDOG} ncclInternalError"])
+
+
+def test_only_the_split_of_another_ranks_group_excuses_a_segfault(tmp_path):
+    (source := tmp_path / "c10d.py").write_text("world.perform_nocolor_split(gpu)\nconnect()\n")
+    split, other = (f'  File "{source}", line {number} in new_group' for number in (1, 2))
+    excuse = partial(fatal_network_error, -signal.SIGSEGV)
+    assert "ncclCommSplit" in excuse(["Thread 0x1:", other, "Current thread 0x2:", split])
+    assert not excuse(["Thread 0x1:", split, "Current thread 0x2:", other])
+    assert not excuse([f"  what():  NCCL Error 6: {REMOTE}"])
