@@ -169,6 +169,7 @@ def disconnect_before_a_split():
 @pytest.mark.skipif(not IS_EAGER, reason="torch does not split groups from the world")
 def test_a_rank_that_crashes_in_a_failed_split_is_replaced_without_blame(stock, tmp_path):
     job = run_job(tmp_path, FLAGS, patches=[disconnect_before_a_split])
+    assert "Segmentation fault" in (tmp_path / "run/logs/node0-0.1.log").read_text()
     check_same_bits(job, stock(FLAGS, ranks=2))
     check_nobody_is_blamed(job)
 

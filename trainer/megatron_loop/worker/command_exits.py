@@ -79,7 +79,7 @@ def fatal_network_error(status: int, output: Sequence[str]) -> str:
     # If a peer is lost during ncclCommSplit, the members of the new group get an error, but NCCL
     # crashes on all other ranks.
     if status == -signal.SIGSEGV and "perform_nocolor_split" in _crashed_statement(output):
-        return "NCCL crashed in ncclCommSplit, as it does when a peer is unreachable"
+        return "segmentation fault in ncclCommSplit, as happens when a peer is unreachable"
     uncaught = next((line for line in reversed(output) if "what():" in line), "")
     if status != -signal.SIGABRT or not is_network_error(uncaught):
         return ""
