@@ -254,6 +254,13 @@ def test_ranks_stay_when_another_node_is_drained(stock, tmp_path):
     check_survivors_stayed(job)
 
 
+def shrink_checksum_buffers():
+    """A patch: they take up to 64 MiB in a restore, which exceeds a tiny model's activations."""
+    from everstep.trainer.megatron_loop.state import checksums
+
+    checksums.PIECE = 256
+
+
 @pytest.mark.chaos
 def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(
     stock, tmp_path, monkeypatch
@@ -269,7 +276,7 @@ def test_a_process_holds_no_more_after_50_recoveries_from_kills_in_every_phase(
         "--tensorboard-dir curves --num-workers 1",
         faults=faults,
         settings=[NO_FLAPPING],
-        patches=[note_processes],
+        patches=[note_processes, shrink_checksum_buffers],
         transformer_engine=True,
     )
     check_same_bits(job, reference := stock(*flags, ranks=2, transformer_engine=True))
