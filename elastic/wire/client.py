@@ -34,13 +34,17 @@ class MessageConnection:
 
     def ask(self, request: msgspec.Struct) -> bytearray:
         """Send a request, and return the encoded response."""
-        self._socket.sendall(frame(msgspec.msgpack.encode(request)))
-        (size,) = HEADER.unpack(self._receive(HEADER.size))
-        if size > MOST_ANSWER_BYTES:
-            raise ConnectionError(
-                f"the peer is not an everstep agent: it announced a response of {size:,} bytes"
-            )
-        return self._receive(size)
+        try:
+            self._socket.sendall(frame(msgspec.msgpack.encode(request)))
+            (size,) = HEADER.unpack(self._receive(HEADER.size))
+            if size > MOST_ANSWER_BYTES:
+                raise ConnectionError(
+                    f"the peer is not an everstep agent: it announced a response of {size:,} bytes"
+                )
+            return self._receive(size)
+        except (EOFError, ConnectionResetError, BrokenPipeError):
+            # The error depends only on how far the request had got when the agent closed its end.
+            raise ConnectionError("the agent closed the connection") from None
 
     def set_timeout(self, seconds: float) -> None:
         """Set how long future requests wait for a silent server."""
@@ -64,6 +68,6 @@ class MessageConnection:
         while view:
             count = self._socket.recv_into(view)
             if not count:
-                raise ConnectionError("the agent closed the connection")
+                raise EOFError
             view = view[count:]
         return data

@@ -22,6 +22,7 @@ from everstep.elastic.checkpoint.served_files import (
 )
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.rendezvous.server import MOST_BYTES, Add, Put, RendezvousServer
+from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import password_of
 
@@ -141,3 +142,17 @@ def test_a_program_that_took_the_port_of_an_agent_is_not_believed() -> None:
                 connection.sendall(b"HTTP/1.1 400 Bad Request")
                 with pytest.raises(DistNetworkError, match=r"not an everstep agent: .* 1,213,"):
                     store.get("key")
+
+
+def test_a_reset_connection_is_reported_as_closed_by_the_agent() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        with closing(MessageConnection(address, TOKEN, SECONDS)) as client:
+            connection, _ = server.accept()
+            with connection:
+                # The rest of the password stays unread, so closing resets the connection.
+                connection.recv(1)
+            # The first request sees the reset, and the second a broken pipe.
+            for _ in range(2):
+                with pytest.raises(ConnectionError, match="the agent closed the connection"):
+                    client.ask(Put("key", b""))
