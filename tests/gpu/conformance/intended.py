@@ -17,7 +17,8 @@ def own_files(it):
     if it.kind == "log":
         # A later start leaves that gap, unless it repeats the iteration.
         first = it.all_ours.get(("first iteration", "")) or 0
-        is_earlier = it.name in [f"iteration {each}" for each in range(first)]
+        lines = "iteration", "validation loss at iteration"
+        is_earlier = it.name in [f"{line} {each}" for line in lines for each in range(first)]
         starts = it.history if is_earlier else [it.start]
         return it.ours is None and any("cut_power" in start.at.values() for start in starts)
     own = r"(runs|[\w/]+/(run|everstep))(/(?!skipped).*)?|saved\w*(/[\w-]+\.owner)?"

@@ -35,6 +35,16 @@ def test_no_intended_difference_excuses_a_fault(fault):
         assert not found.reasons, start
 
 
+@pytest.mark.parametrize("line", ["iteration", "validation loss at iteration"])
+def test_a_killed_launcher_excuses_no_line_of_the_next_start(line):
+    starts = scenario(Start(at={5: "cut_power"}), Start())
+    ours = {("first iteration", ""): 5}
+    for iteration, is_excused in (4, True), (5, False):
+        theirs = {**ours, ("log", f"{line} {iteration}"): "1.0"}
+        (found,) = differences(starts, [{}, theirs], [{}, ours])
+        assert bool(found.reasons) == is_excused
+
+
 def test_some_scenario_shows_each_intended_difference():
     shown = {name for each in (IN_CI | IN_CHAOS).values() for name in each.intended.split()}
     assert shown == {each.__name__ for each in INTENDED}
