@@ -69,7 +69,10 @@ def record_memory():
 
 
 @pytest.mark.chaos
-def test_forty_recoveries_share_no_stream_and_leak_no_memory(stock, tmp_path):
+def test_forty_recoveries_share_no_stream_and_leak_no_memory(stock, tmp_path, monkeypatch):
+    # NCCL's RAS thread tries to reconnect to each lost process for a minute, so the number of its
+    # sockets would follow the pace of the recoveries.
+    monkeypatch.setenv("NCCL_RAS_ENABLE", "0")
     flags = f"{FLAGS} --tensor-model-parallel-size 2 --train-iters {4 * RECOVERIES + 4}"
     steps = range(4, 4 * RECOVERIES + 1, 4)
     faults = [kill(step, "backward", 1, step // 4 % 2, heal_at_step=0) for step in steps]
