@@ -42,6 +42,13 @@ def test_the_gpu_check_passes(tmp_path):
     run_module(tmp_path, "everstep", "gpu-check")
 
 
+def test_a_spare_warms_up_and_joins(tmp_path):
+    run_module(tmp_path, "everstep", "gpu-check", "--only=warm spare")
+    (journal,) = tmp_path.glob("runs/*/in-place-spare/run/journal.jsonl")
+    entries = map(json.loads, journal.read_text().splitlines())
+    assert [it["warm_spares"] for it in entries if it["event"] == "ranks_kept"] == [1]
+
+
 def test_eversteps_own_loop_survives_a_kill(tmp_path):
     run = run_on_gpus(tmp_path, shape(tensor=2, replicas=2), [kill()])
     assert run.exit_code == 0, run.output

@@ -92,6 +92,9 @@ class Peers:
         if isinstance(group, LocalGroup):
             # Megatron chooses its code by a group's backend.
             c10d._world.pg_map[group] = wanted, store
+            # Only now, because torch attaches its flight recorder to a new group that has devices,
+            # and that needs a backend in C++.
+            group._device_types = [torch.device("cpu"), torch.device("cuda")]
         return group, store
 
 
@@ -117,6 +120,7 @@ class LocalGroup(dist.ProcessGroup):
     supports_coalescing = supports_splitting = False
     group_name: Any = ""
     group_desc = ""
+    _device_types: Any = ()
 
     def __init__(self, rank: int, size: int, peers: Peers) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
@@ -128,10 +132,6 @@ class LocalGroup(dist.ProcessGroup):
 
     def _get_backend(self, device: torch.device) -> Any:
         return self
-
-    @property
-    def _device_types(self) -> list[torch.device]:
-        return [torch.device("cpu"), torch.device("cuda")]
 
     def name(self) -> str:
         return str(dist.get_backend(self))
