@@ -133,12 +133,17 @@ def _build_empty_libraries(wheels, folder):
             if version or name.lower().startswith(prefix)
         }
         source, exports = folder / f"{library}.cpp", folder / f"{library}.exports"
-        source.write_text(
-            "".join(f'extern "C" int {it}() {{ return 1; }}\n' for it in dict(wanted))
-        )
+        source.write_text("".join(map(_empty_function, dict(wanted))))
         version = max((version for _, version in wanted), default="")
         exports.write_text(f"{version} {{ global: *; }};")
         _compile(folder / library, source, f"-Wl,--version-script={exports}")
+
+
+def _empty_function(name):
+    if name == "cuptiGetResultString":
+        # The profiler of torch 2.14 raises if it gets no text for another function's error.
+        return f'extern "C" int {name}(int, const char** text) {{ *text = "stub"; return 0; }}\n'
+    return f'extern "C" int {name}() {{ return 1; }}\n'
 
 
 def _build_operators(wheels, folder):
