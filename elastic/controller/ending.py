@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from everstep.elastic.controller.events import Effect, Finish, Send
 from everstep.elastic.controller.phases import Phases, Transition
-from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.protocol.messages import Relaunch, Stop
 
 FINAL_OUTCOMES = ("halted", "resume_to_disambiguate", "failed_on_result_validation")
 """The job outcomes that do not depend on whether the last checkpoint is saved."""
@@ -50,9 +50,14 @@ class Ending:
 
 
 def end(
-    phases: Phases, outcome: str, reason: str, *, saves_snapshots: bool = False
+    phases: Phases,
+    outcome: str,
+    reason: str,
+    *,
+    saves_snapshots: bool = False,
+    relaunch: Relaunch | None = None,
 ) -> list[Effect]:
     """End the job."""
     phases.move(Transition.COMPLETE if outcome == "completed" else Transition.HALT)
-    stop = Stop(reason, outcome, saves_snapshots, phases.stopped_by)
-    return [Send(stop), Finish(outcome, reason, phases.stopped_by)]
+    stop = Stop(reason, outcome, saves_snapshots, phases.stopped_by, relaunch)
+    return [Send(stop), Finish(outcome, reason, phases.stopped_by, relaunch)]

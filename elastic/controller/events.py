@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.messages import Order, Reported, Requested
-from everstep.elastic.protocol.messages.requests import StoppedBy
+from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
 from everstep.elastic.protocol.snapshots import HeldSnapshot
 
 
@@ -157,6 +157,7 @@ class Finish:
     outcome: str
     reason: str
     stopped_by: StoppedBy | None = None
+    relaunch: Relaunch | None = None
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | FindSnapshots | Finish

@@ -29,7 +29,7 @@ from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import State
 from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.journal.job import HaltEntry
-from everstep.elastic.protocol.messages import SaveRequested, ScriptEnded
+from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
 WRITING_FRACTION = 0.25
@@ -55,6 +55,8 @@ class MegatronEnding:
         """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
         """The reason why no further generation tries to save the last checkpoint, if any."""
+        self.wanted_relaunch: Relaunch | None = None
+        """The request of ranks that have found the job's settings wrong, before they trained."""
 
     def record_script_end(self, ended: ScriptEnded, now: float) -> None:
         """Record that a rank's training script has ended. Ignore ranks of reduced-TP replicas."""
@@ -67,7 +69,18 @@ class MegatronEnding:
 
     def if_script_ended(self) -> list[Effect]:
         """End the job at once if the script has ended with nothing to save."""
+        if self.wanted_relaunch is not None:
+            return self.relaunch(self.wanted_relaunch)
         return [] if self._ended is None else self._with_script(self._ended[0])
+
+    def relaunch(self, request: Relaunch) -> list[Effect]:
+        """End the job now, without saving, and have it launched again unless it was to stop."""
+        job = self._job
+        if job.ending is not None and (job.ending.deadline < math.inf or job.phases.stopped_by):
+            return self.finish(None)
+        how = "again" if request.facts else "again without hooks"
+        reason = f"the job is launched {how}, because {request.reason}"
+        return end(job.phases, "interrupted", reason, relaunch=request)
 
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue, after saving its committed steps."""
@@ -118,6 +131,8 @@ class MegatronEnding:
     def advance(self, now: float) -> list[Effect]:
         """End the job if its script has ended, or make progress on a requested shutdown."""
         job = self._job
+        if self.wanted_relaunch is not None:
+            return self.relaunch(self.wanted_relaunch)
         if self._ended is not None:
             ended, awaited_until = self._ended
             is_known = not self._saves.is_on or self._saves.holds(ended.step - 1)

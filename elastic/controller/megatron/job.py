@@ -193,6 +193,10 @@ class MegatronJob(Job):
         match note:
             case ScriptEnded() if is_current:
                 self._end.record_script_end(note, now)
+            case ScriptRaised() if note.relaunch is not None:
+                # The ranks of a later plan compare the settings again.
+                if is_current:
+                    self._end.wanted_relaunch = note.relaunch
             case ScriptRaised() | GuestsRefused() if self.updates.was_reverted(note.generation):
                 # The error came from a command that has been reverted.
                 return []

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, PendingRerunRecord, Tier
-from everstep.elastic.protocol.messages.requests import StoppedBy
+from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.topology import Member
@@ -96,6 +96,7 @@ class Stop(msgspec.Struct, frozen=True, tag="Stop", array_like=True):
     saves_snapshots: bool = False
     """Whether each agent writes all its snapshots, as the leader could not choose one."""
     stopped_by: StoppedBy | None = None
+    relaunch: Relaunch | None = None
 
 
 class SaveRequested(msgspec.Struct, frozen=True, tag="SaveRequested", array_like=True):

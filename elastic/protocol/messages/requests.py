@@ -53,6 +53,16 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
         return cls(reason, save=save, is_urgent=name == "SIGTERM", stopped_by=stopped_by)
 
 
+class Relaunch(msgspec.Struct, frozen=True, array_like=True):
+    """A job's request that its launchers start it again at once, with other settings."""
+
+    reason: str
+    """A clause that fits after "because", and optionally "; " and a remedy."""
+    facts: str = ""
+    """The settings that the ranks have derived from the script, as JSON. Without any, the command
+    is launched without hooks."""
+
+
 class DrainSource(StrEnum):
     """Who asked to drain a node. A cluster manager withdraws only its own drain requests."""
 

@@ -10,6 +10,7 @@ import msgspec
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.gpu_memory import MemoryReading
+from everstep.elastic.protocol.messages.requests import Relaunch
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
@@ -279,6 +280,8 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
     traceback: str
     cause: ErrorCause | None = None
     """The rank's classification, or None for a command without hooks, which leaves only text."""
+    relaunch: Relaunch | None = None
+    """Set if nothing has failed, but the job's settings do not describe the script."""
 
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):
