@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 import msgspec
 import torch
@@ -24,13 +24,8 @@ from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.planning.explain import few
 from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.config import checkpoint_flags
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.config.script import Script
-from everstep.trainer.inspection.megatron_modules import add_grids, of_language_model
-from everstep.trainer.inspection.megatron_sizes import expert_layers, model_sizes
-from everstep.trainer.inspection.nvlink_neighbors import neighbor_settings
 from everstep.trainer.inspection.private_files import intercept
 from everstep.trainer.inspection.read_process import Died, ReadProcess, outcome_of
 from everstep.trainer.launch.megatron.command_form import variables_for_reading
@@ -45,20 +40,12 @@ from everstep.trainer.megatron_loop.adapter import (
     reading,
 )
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
-from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
-    why_exact_batch,
-    why_no_recomputation,
-    why_not,
-)
-from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
+from everstep.trainer.megatron_loop.adapter.facts import absolute_path, facts_of
+from everstep.trainer.megatron_loop.adapter.final_flags import parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
-from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
-from everstep.trainer.megatron_loop.adapter.snapshots import audit, delayed_scaling
-from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
+from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
 from everstep.trainer.megatron_loop.adapter.stand_ins import find_gpu
-from everstep.trainer.megatron_loop.adapter.steps import skips
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
@@ -189,10 +176,10 @@ def _after_error(script: Script, error: BaseException, notes: list[str]) -> Flag
         why = f"this Megatron has no args.{error.name}; {reading.NEWER_MEGATRON}"
     else:
         return refusal_for(error, f"Reading {script.path} raised:\n{users_traceback(error)}")
-    flags, args = without_hooks(script, why), reading.parsed_flags()
+    flags, args = without_hooks(script, why), parsed_flags()
     # The other notes are about flags that the hooks would have switched off.
     flags.notes.extend(note for note in notes if note.startswith("WARNING"))
-    save, load = (_absolute(getattr(args, name, None)) for name in ("save", "load"))
+    save, load = (absolute_path(getattr(args, name, None)) for name in ("save", "load"))
     if args is not None and not (save and is_same_folder(load, save)):
         flags.notes.append(
             "WARNING: A restart loses all steps unless --save and --load name the same directory, "
@@ -217,29 +204,14 @@ def _flags(
             f"{vars(copies.running[-1]).get('__name__')} is a copy of Megatron's loop. If it saves "
             "state in files of its own, snapshots need everstep.register_state (docs/forks.md)."
         )
-    args = of_language_model(args, grids)
+    facts = facts_of(args, grids, script, execs=execs, torch_lacks=what_torch_lacks())
+    notes += facts.notes
     notes += delayed_scaling.checkpoint_warnings(args)
     if _lacks_saver(args):
         notes.append(
             "WARNING: --async-save needs nvidia-resiliency-ext, which is missing or too old on "
             "this machine. Install it on all nodes with: pip install 'everstep[nvrx]'"
         )
-    train = _train(args, notes)
-    tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
-    settings: dict[str, dict[str, Any]] = {
-        "script": {"world_size": args.world_size},
-        "parallel": {
-            "tensor": tensor,
-            "pipeline": pipeline,
-            "replicas": args.world_size // (tensor * pipeline),
-        },
-        "megatron": _megatron(args, script),
-        "train": train,
-        "checkpoint": _checkpoint(args, train["steps"], notes),
-    }
-    add_grids(settings, args, grids)
-    if execs:
-        settings["megatron"]["why_not_in_place"] = "the script must exec Python for each new rank"
     # A wrapper or an exec starts Python only once the rank is known, so nothing can be preloaded.
     imports = () if script.wrapper or execs else tuple(found.imports)
     if not preloading.reaches_loop(imports):
@@ -251,7 +223,9 @@ def _flags(
         notes.append(f"Each recovery waits for the script to import Megatron, because {why}.")
     missing = installation.missing_here(args)
     path, start = tuple(map(str, sys.path)), snapshot.Start(found.variables, execs)
-    return Flags(settings, notes, (), path, missing, imports, start=start, supplied=found.supplied)
+    return Flags(
+        facts.settings, notes, (), path, missing, imports, start=start, supplied=found.supplied
+    )
 
 
 def _lacks_saver(args: Namespace) -> bool:
@@ -259,139 +233,3 @@ def _lacks_saver(args: Namespace) -> bool:
     is_needed = vars(args).get("async_save") and vars(args).get("async_strategy") == "nvrx"
     saving = sys.modules.get("megatron.core.dist_checkpointing.strategies.torch")
     return bool(is_needed) and not getattr(saving, "HAVE_NVRX", True)
-
-
-def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
-    *ramp, (size, last_steps) = reading.batch_sizes(args)
-    steps = last_steps + sum(steps for _, steps in ramp)
-    if getattr(args, "train_full_dataset", False):
-        notes.append("--train-full-dataset: The number of steps is not known in advance.")
-        steps = MOST_STEPS
-    if phases := getattr(args, "phase_transition_iterations", None):
-        notes.append(
-            "--phase-transition-iterations: The job saves and exits after iteration "
-            f"{', '.join(map(str, phases))}. Start it again with the next data blend. With the "
-            "same blend, as after a requeue, it halts."
-        )
-    train = {
-        # With --skip-train there may be none.
-        "steps": min(max(steps, 1), MOST_STEPS),
-        "global_batch_size": size,
-        "micro_batch_size": args.micro_batch_size,
-        "seq_length": args.seq_length,
-        "dtype": "bfloat16" if args.bf16 else "float16" if args.fp16 else "float32",
-    }
-    if ramp:
-        train["batch_ramp"] = [{"samples": size, "steps": steps} for size, steps in ramp]
-    return train
-
-
-def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
-    if checkpoint_flags.trains_nothing(vars(args)):
-        # --save belongs to the run that this job only reads.
-        return {"every_seconds": None}
-    if not args.save:
-        notes.append("There is no --save, so the run is lost if the job ends or loses snapshots.")
-        return {"every_seconds": None}
-    # Without an interval, Megatron saves after the last step.
-    return {
-        "location": _absolute(args.save),
-        "every_steps": min(args.save_interval or steps, MOST_STEPS),
-    }
-
-
-def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
-    context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
-    chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
-    group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
-    lacking = features.why_not_fewer(has_experts=bool(args.num_experts))
-    unreadable = features.why_no_snapshots(has_fsdp=args.use_megatron_fsdp)
-    found = {
-        "bridge": getattr(args, "bridge", None),
-        "context": context,
-        "replicas_together": reading.ranks_together(args) // args.tensor_model_parallel_size,
-        "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
-        **neighbor_settings(args, os.environ),
-        "virtual_stages": chunks,
-        "microbatch_group": group if chunks else None,
-        "why_not_fewer": why_not(args) or lacking or None,
-        "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
-        "why_no_recomputation": why_no_recomputation(args) or None,
-        "cuda_graphs": cuda_graphs.kind_of(args),
-        "why_no_skips": skips.why_no_skips(args) or None,
-        "skips_count_from": 0 if skips.counts_from() == 0 else None,
-        "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
-        "why_not_in_place": _why_not_in_place(args, script) or None,
-        "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,
-        "state_bytes": _state_bytes(args) or None,
-        "guests": _guests(args),
-        "load": _load(args) or None,
-    }
-    if checkpoint_flags.trains_nothing(vars(args)):
-        found["why_no_snapshots"] = checkpoint_flags.TRAINS_NOTHING
-    return {name: value for name, value in found.items() if value is not None}
-
-
-def _why_not_in_place(args: Namespace, script: Script) -> str:
-    if script.wrapper:
-        return "the --no-python wrapper must run again for each new rank"
-    return why_not_in_place(args) or what_torch_lacks()
-
-
-def _guests(args: Namespace) -> dict[str, Any]:
-    found: dict[str, Any] = {
-        "why_not": guest_limits.why_no_guests(args) or features.why_no_guests()
-    }
-    if not found["why_not"]:
-        found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
-        if args.pipeline_model_parallel_size > 1:
-            found["why_same_stages"] = guest_limits.why_same_stages(args)
-    found["model"] = model_sizes(args)
-    return {name: value for name, value in found.items() if value}
-
-
-def _state_bytes(args: Namespace) -> int:
-    """Return a low estimate of the bytes of weights and optimizer state.
-
-    Only the model's large matrices are counted.
-    """
-    flags = vars(args)
-    if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
-        return 0
-    hidden, layers = args.hidden_size, args.num_layers
-    parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
-    if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
-        sparse = expert_layers(args)
-        matrices, width = 3 if args.swiglu else 2, flags.get("moe_latent_size") or hidden
-        experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
-        dense = (layers - sparse) * hidden * args.ffn_hidden_size
-        parameters += matrices * (dense + sparse * width * experts)
-        if not (args.multi_latent_attention or args.experimental_attention_variant):
-            # The projections of the queries and of the output.
-            parameters += layers * 2 * hidden * args.kv_channels * args.num_attention_heads
-    is_plain_adam = args.optimizer == "adam" and not args.use_precision_aware_optimizer
-    return int(parameters * (12 if is_plain_adam else 4))
-
-
-def _load(args: Namespace) -> dict[str, Any]:
-    non_persistent = None
-    if args.non_persistent_ckpt_type == "global":
-        inside = args.load and f"{args.load}/non_persistent"
-        non_persistent = args.non_persistent_global_ckpt_dir or inside
-    iteration = 1 if args.moe_use_upcycling else getattr(args, "override_ckpt_iteration", None)
-    found = {
-        "folder": _absolute(args.load),
-        "non_persistent": _absolute(non_persistent),
-        "step": args.ckpt_step or None,
-        "finetune": args.finetune or None,
-        "iteration": iteration,
-        "pretrained": _absolute(args.pretrained_checkpoint),
-        "resets": checkpoint_flags.given(checkpoint_flags.Treatment.RESETS, vars(args)) or None,
-    }
-    return {name: value for name, value in found.items() if value is not None}
-
-
-def _absolute(directory: str | None) -> str | None:
-    if not directory:
-        return None
-    return directory if "://" in str(directory) else str(Path(directory).absolute())

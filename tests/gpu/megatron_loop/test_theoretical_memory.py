@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from everstep.elastic.planning.megatron.memory import whole_bytes, whole_peak
-from everstep.trainer.inspection.megatron_sizes import model_sizes
+from everstep.trainer.megatron_loop.adapter.model_sizes import model_sizes
 from everstep.trainer.model.job_shape import job_shape
 from tests.unit.megatron_jobs import MegatronJob
 

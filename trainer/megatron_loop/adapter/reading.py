@@ -9,7 +9,6 @@ No hook raises an exception into the script, whose handlers might clean up or sw
 
 from __future__ import annotations
 
-import inspect
 import linecache
 import os
 import re
@@ -18,10 +17,9 @@ import traceback
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
-from math import lcm
 from types import SimpleNamespace, TracebackType
 from typing import Any, Final, NoReturn
 
@@ -40,6 +38,8 @@ from everstep.trainer.megatron_loop.adapter import (
     preloading,
 )
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.facts import ranks_together
+from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags, parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
 from everstep.trainer.megatron_loop.adapter.names import Name, in_module
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
@@ -64,12 +64,6 @@ _NEEDS_GPU: Final = re.compile(
 """The errors, and the failing lines, that show that a script needs a real GPU."""
 _MISTAKES: Final = (SyntaxError, NameError, ImportError)
 _ENDED: Final = f"the script ended without calling pretrain; {CALL_PRETRAIN}"
-_NEWER_FLAGS: Final = (
-    *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),
-    *("overlap_moe_expert_parallel_comm", "optimizer_cpu_offload", "step_batch_size_schedule"),
-    *("use_precision_aware_optimizer", "use_torch_fsdp2"),
-)
-"""The flags that everstep reads, and whose absence means that Megatron lacks their feature."""
 
 
 @dataclass
@@ -103,11 +97,6 @@ class _BadArguments(SystemExit):
 
 def _reject_arguments(call: Call) -> NoReturn:
     raise _BadArguments(call.arguments["message"])
-
-
-def parsed_flags() -> Namespace | None:
-    """Return the flags if the script has had Megatron validate them, without importing it."""
-    return getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
 
 
 def _outcome_after(
@@ -176,76 +165,14 @@ def _precede_pretrain(frames: list[traceback.FrameSummary]) -> bool:
     return not is_in_copy and any(re.search(r"\bpretrain\b", line) for line in lines)
 
 
-def ranks_together(args: Namespace) -> int:
-    """Return the number by which each pipeline stage's rank count must be divisible.
-
-    With any other count, Megatron cannot form its process groups for tensor, context and expert
-    parallelism, weight sharding and distributed optimizer instances.
-    """
-    tensor = args.tensor_model_parallel_size
-    expert_tensor = args.expert_tensor_parallel_size or tensor
-    dense = getattr(args, "tensor_parallel_num_weight_shards", None) or tensor
-    experts = getattr(args, "expert_tensor_parallel_num_weight_shards", None) or expert_tensor
-    instances = args.num_distributed_optimizer_instances
-    # Validation has counted these shards twice: among the weight shards and in the context size.
-    context = args.context_parallel_size // getattr(args, "gtp_remat_num_sequence_shards", 1)
-    return lcm(
-        dense * lcm(context, instances), experts * args.expert_model_parallel_size * instances
-    )
-
-
-def batch_sizes(args: Namespace) -> list[tuple[int, int]]:
-    """Return the global batch sizes of a run, each with its number of steps.
-
-    The last size has 0 steps if the flags do not give the run's length. Raises ModelRefused.
-    """
-    from megatron.core import num_microbatches_calculator as calculator
-
-    def size_after(samples: int) -> int:
-        calculator.update_num_microbatches(samples, consistency_check=False)
-        return int(calculator.get_current_global_batch_size())
-
-    replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
-    reconfigure = calculator.reconfigure_num_microbatches_calculator
-    ramp_flags: tuple[str, ...] = "step_batch_size_schedule", "seq_length"
-    if ramp_flags[0] not in inspect.signature(reconfigure).parameters:
-        ramp_flags = ("rampup_batch_size",)  # Up to 0.17.
-    try:
-        reconfigure(
-            rank=0,
-            global_batch_size=args.global_batch_size,
-            micro_batch_size=args.micro_batch_size,
-            data_parallel_size=args.world_size // (replica * args.context_parallel_size),
-            decrease_batch_size_if_needed=args.decrease_batch_size_if_needed,
-            **{name: getattr(args, name) for name in ramp_flags},
-        )
-    except (AssertionError, ValueError) as error:
-        raise ModelRefused(f"Megatron rejects the batch sizes: {error}") from None
-    if getattr(args, ramp_flags[0]) is None or not (args.train_iters or args.train_samples):
-        steps = args.train_iters or (args.train_samples or 0) // args.global_batch_size
-        return [(size_after(0), steps)]
-    sizes: list[tuple[int, int]] = []
-    steps = samples = 0
-    while steps < args.train_iters if args.train_iters else samples < args.train_samples:
-        size = size_after(samples)
-        is_ramped_up = "rampup_batch_size" in ramp_flags and samples > int(
-            args.rampup_batch_size[2]
-        )
-        if is_ramped_up and not args.train_iters and samples + size > args.train_samples:
-            # After this kind of ramp, Megatron drops an incomplete last batch.
-            break
-        before = sizes.pop()[1] if sizes and sizes[-1][0] == size else 0
-        sizes.append((size, before + 1))
-        steps, samples = steps + 1, samples + size
-    return sizes
-
-
 class _Reader:
     """The hooks that stop the script when it calls `pretrain`."""
 
     def __init__(self, script: Script, gpu: SimpleNamespace, found: Findings, end: End) -> None:
         self.script, self.gpu, self.found, self._end = script, gpu, found, end
-        self.notes, self.is_in_pretrain = found.notes, False
+        self.notes = found.notes
+        self.flags = FinalFlags(self.end)
+        self._is_initializing = False
         self.stand_ins, self.tripwires = StandIns(gpu), Tripwires(script.arguments, self.end)
         self._recording, self._process = ExitStack(), os.getpid()
 
@@ -259,10 +186,6 @@ class _Reader:
     def end(self, outcome: Namespace | BaseException) -> NoReturn:
         self._recording.close()
         copies.find_train()
-        if isinstance(outcome, Namespace):
-            flags = vars(outcome)
-            renamed = {"hybrid_layer_pattern": flags.get("hybrid_override_pattern")}
-            outcome = Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | flags)
         self._end(outcome)
 
     def final(self, call: Callable[[], Any], *, checks_flags: bool = False) -> Any:
@@ -291,9 +214,9 @@ class _Reader:
         hooks.install((FINDING_GRIDS, *WORKAROUNDS, READING))
         hooks.attach(self)
         # Unlike hooks, these stay on Megatron's own functions if the script replaces them.
-        for name in "", ".training", ".initialize":
+        for name in "", ".training", ".initialize", ".global_vars":
             module = sys.modules[f"megatron.training{name}"]
-            for wrapper in self.pretrain, self.initialize_megatron:
+            for wrapper in self.pretrain, self.initialize_megatron, self.set_global_variables:
                 if hasattr(module, wrapper.__name__):
                     around(module, wrapper.__name__, wrapper)
         copies.watch_imports(partial(wrap, wrapper=self.pretrain))
@@ -331,31 +254,26 @@ class _Reader:
         return self.final(partial(self._pretrain, call))
 
     def _pretrain(self, call: Call) -> Any:
-        if (args := parsed_flags()) is not None:
-            given = Name.parse("pretrain").signature().bind(**call.arguments)
-            self.end(_as_configured(args, given.arguments.get("cfg_container")))
-        # Up to 0.17, `pretrain` has `initialize_megatron` parse the flags.
-        self.is_in_pretrain = True
-        return call()
+        if parsed_flags() is not None:
+            # The call is never made, so nothing else would notice a script for another version.
+            Name.parse("pretrain").signature().bind(**call.arguments)
+        return self.flags.pretrain(call)
 
     def initialize_megatron(self, call: Call) -> Any:
         """Let Megatron validate the flags, also for a script with its own loop, and then stop."""
         from megatron.training import initialize
 
-        def stop_after(set_globals: Call) -> NoReturn:
-            set_globals()
-            self._stop()
-
         if parsed_flags() is not None or not hasattr(initialize, "set_global_variables"):
-            self._stop()
-        around(initialize, "set_global_variables", stop_after)
+            self.tripwires.trip("has its own training loop")
+        self._is_initializing = True
         call.arguments["allow_no_cuda"] = True
         return call()
 
-    def _stop(self) -> NoReturn:
-        if self.is_in_pretrain and (args := parsed_flags()) is not None:
-            self.end(_as_configured(args, None))
-        self.tripwires.trip("has its own training loop")
+    def set_global_variables(self, call: Call) -> Any:
+        result = self.flags.set_global_variables(call)
+        if self._is_initializing:
+            self.tripwires.trip("has its own training loop")
+        return result
 
     def skip(self, _: Call) -> None:
         """Start no logger or process. Up to 0.20, parsing the flags would log an empty run."""
@@ -379,6 +297,7 @@ READING: Final = hooks.Feature(
         "megatron.training.initialize:initialize_megatron(allow_no_cuda)",
         *in_module(
             "megatron.core.num_microbatches_calculator",
+            "_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
             "get_current_global_batch_size",
             "reconfigure_num_microbatches_calculator(decrease_batch_size_if_needed)",
             "update_num_microbatches(consistency_check)",
@@ -407,21 +326,3 @@ def _simulate_engine() -> None:
 
     if find_spec("transformer_engine") is None:
         utils._te_version = utils.PkgVersion("99")
-
-
-def _as_configured(args: Namespace, container: Any) -> Namespace:
-    """Return the flags, updated with the values that the script set in its config container.
-
-    Megatron uses the container's values from version 0.21 on.
-    """
-    from megatron.core import package_info
-
-    flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)
-    if version >= (0, 21) and container is not None:
-        for section in (container.train, container.checkpoint):
-            names = {each.name for each in fields(section)} & flags.keys()
-            flags |= {name: getattr(section, name) for name in names}
-    if version >= (0, 20) and flags.get("freeze_all_layers"):
-        # Megatron then loads only the weights.
-        flags["finetune"] = True
-    return Namespace(**flags)

@@ -7,13 +7,13 @@ import pytest
 from everstep.elastic.config.differences import differing
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.inspection.nvlink_neighbors import neighbor_settings
 from everstep.trainer.launch.megatron.flags import (
     check_against_flags,
     config_of_flags,
     job_settings,
     without_hooks,
 )
+from everstep.trainer.megatron_loop.adapter.nvlink_neighbors import neighbor_settings
 from everstep.trainer.model.job_shape import job_shape
 
 MOE = {

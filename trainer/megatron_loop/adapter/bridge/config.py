@@ -6,6 +6,7 @@ flags, in a Namespace with `bridge` set.
 
 from __future__ import annotations
 
+import os
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
@@ -80,15 +81,21 @@ def validated(
     if mimo_config.is_mimo(config):
         call()
         mimo_config.build_grids(config)
-        return flags_of(config)
-    before = flags_of(config)
-    set_world_size(before)
-    call()
+    else:
+        set_world_size(flags_of(config))
+        call()
+        if config.train.num_epochs is not None:
+            notes.append("train.num_epochs: The number of steps is not known in advance.")
+    return final_flags(config)
+
+
+def final_flags(config: Any) -> Namespace:
+    """Return a validated configuration as flags, with the size and the length of the job."""
     flags = flags_of(config)
-    flags.world_size = before.world_size
-    if config.train.num_epochs is not None:
-        notes.append("train.num_epochs: The number of steps is not known in advance.")
-        flags.train_iters = MOST_STEPS
+    if not mimo_config.is_mimo(config):
+        flags.world_size = int(os.environ["WORLD_SIZE"])
+        if config.train.num_epochs is not None:
+            flags.train_iters = MOST_STEPS
     return flags
 
 

@@ -1,0 +1,288 @@
+"""Derives a job's settings from its script's final flags, for the read and for a real rank alike.
+
+Nothing here changes Megatron, the flags or any file, and nothing needs another rank.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from argparse import Namespace
+from math import lcm
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config import checkpoint_flags
+from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.config.script import Script
+from everstep.trainer.megatron_loop.adapter import (
+    features,
+)
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs
+from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import (
+    why_exact_batch,
+    why_no_recomputation,
+    why_not,
+)
+from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
+from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
+from everstep.trainer.megatron_loop.adapter.model_sizes import expert_layers, model_sizes
+from everstep.trainer.megatron_loop.adapter.module_settings import add_grids, of_language_model
+from everstep.trainer.megatron_loop.adapter.nvlink_neighbors import neighbor_settings
+from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
+from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
+from everstep.trainer.megatron_loop.adapter.steps import skips
+
+_NEWER_FLAGS: Final = (
+    *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),
+    *("overlap_moe_expert_parallel_comm", "optimizer_cpu_offload", "step_batch_size_schedule"),
+    *("use_precision_aware_optimizer", "use_torch_fsdp2"),
+)
+"""The flags that everstep reads, and whose absence means that Megatron lacks their feature."""
+
+
+class Facts(NamedTuple):
+    """The sections of the job file that follow from the flags, and notes for the user."""
+
+    settings: dict[str, dict[str, Any]]
+    notes: list[str]
+
+
+def facts_of(
+    args: Namespace, grids: Grids, script: Script, *, execs: int, torch_lacks: str
+) -> Facts:
+    """Return the facts of a script whose flags `FinalFlags` has reported. Raises ModelRefused.
+
+    The script has executed a new Python `execs` times. `torch_lacks` says why this torch cannot
+    recover in place, or is "".
+    """
+    renamed = {"hybrid_layer_pattern": getattr(args, "hybrid_override_pattern", None)}
+    args = Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | vars(args))
+    args = of_language_model(args, grids)
+    notes: list[str] = []
+    train = _train(args, notes)
+    tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
+    settings: dict[str, dict[str, Any]] = {
+        "script": {"world_size": args.world_size},
+        "parallel": {
+            "tensor": tensor,
+            "pipeline": pipeline,
+            "replicas": args.world_size // (tensor * pipeline),
+        },
+        "megatron": _megatron(args, script),
+        "train": train,
+        "checkpoint": _checkpoint(args, train["steps"], notes),
+    }
+    add_grids(settings, args, grids)
+    if why := _why_not_in_place(args, script, execs) or torch_lacks:
+        settings["megatron"]["why_not_in_place"] = why
+    return Facts(settings, notes)
+
+
+def ranks_together(args: Namespace) -> int:
+    """Return the number by which each pipeline stage's rank count must be divisible.
+
+    With any other count, Megatron cannot form its process groups for tensor, context and expert
+    parallelism, weight sharding and distributed optimizer instances.
+    """
+    tensor = args.tensor_model_parallel_size
+    expert_tensor = args.expert_tensor_parallel_size or tensor
+    dense = getattr(args, "tensor_parallel_num_weight_shards", None) or tensor
+    experts = getattr(args, "expert_tensor_parallel_num_weight_shards", None) or expert_tensor
+    instances = args.num_distributed_optimizer_instances
+    # Validation has counted these shards twice: among the weight shards and in the context size.
+    context = args.context_parallel_size // getattr(args, "gtp_remat_num_sequence_shards", 1)
+    return lcm(
+        dense * lcm(context, instances), experts * args.expert_model_parallel_size * instances
+    )
+
+
+def _batch_sizes(args: Namespace) -> list[tuple[int, int]]:
+    """Return the global batch sizes of a run, each with its number of steps.
+
+    The last size has 0 steps if the flags do not give the run's length. Raises ModelRefused.
+    """
+    from megatron.core import num_microbatches_calculator as calculator
+
+    def size_after(samples: int) -> int:
+        calculator.update_num_microbatches(samples, consistency_check=False)
+        return int(calculator.get_current_global_batch_size())
+
+    replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
+    reconfigure = calculator.reconfigure_num_microbatches_calculator
+    ramp_flags: tuple[str, ...] = "step_batch_size_schedule", "seq_length"
+    if ramp_flags[0] not in inspect.signature(reconfigure).parameters:
+        ramp_flags = ("rampup_batch_size",)  # Up to 0.17.
+    try:
+        reconfigure(
+            rank=1,  # Rank 0 would log the sizes.
+            global_batch_size=args.global_batch_size,
+            micro_batch_size=args.micro_batch_size,
+            data_parallel_size=args.world_size // (replica * args.context_parallel_size),
+            decrease_batch_size_if_needed=args.decrease_batch_size_if_needed,
+            **{name: getattr(args, name) for name in ramp_flags},
+        )
+    except (AssertionError, ValueError) as error:
+        raise ModelRefused(f"Megatron rejects the batch sizes: {error}") from None
+    if getattr(args, ramp_flags[0]) is None or not (args.train_iters or args.train_samples):
+        steps = args.train_iters or (args.train_samples or 0) // args.global_batch_size
+        return [(size_after(0), steps)]
+    sizes: list[tuple[int, int]] = []
+    steps = samples = 0
+    while steps < args.train_iters if args.train_iters else samples < args.train_samples:
+        size = size_after(samples)
+        is_ramped_up = "rampup_batch_size" in ramp_flags and samples > int(
+            args.rampup_batch_size[2]
+        )
+        if is_ramped_up and not args.train_iters and samples + size > args.train_samples:
+            # After this kind of ramp, Megatron drops an incomplete last batch.
+            break
+        before = sizes.pop()[1] if sizes and sizes[-1][0] == size else 0
+        sizes.append((size, before + 1))
+        steps, samples = steps + 1, samples + size
+    return sizes
+
+
+def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
+    # A rank keeps the calculator with which it trains.
+    with patch(
+        "megatron.core.num_microbatches_calculator._GLOBAL_NUM_MICROBATCHES_CALCULATOR", None
+    ):
+        *ramp, (size, last_steps) = _batch_sizes(args)
+    steps = last_steps + sum(steps for _, steps in ramp)
+    if getattr(args, "train_full_dataset", False):
+        notes.append("--train-full-dataset: The number of steps is not known in advance.")
+        steps = MOST_STEPS
+    if phases := getattr(args, "phase_transition_iterations", None):
+        notes.append(
+            "--phase-transition-iterations: The job saves and exits after iteration "
+            f"{', '.join(map(str, phases))}. Start it again with the next data blend. With the "
+            "same blend, as after a requeue, it halts."
+        )
+    train = {
+        # With --skip-train there may be none.
+        "steps": min(max(steps, 1), MOST_STEPS),
+        "global_batch_size": size,
+        "micro_batch_size": args.micro_batch_size,
+        "seq_length": args.seq_length,
+        "dtype": "bfloat16" if args.bf16 else "float16" if args.fp16 else "float32",
+    }
+    if ramp:
+        train["batch_ramp"] = [{"samples": size, "steps": steps} for size, steps in ramp]
+    return train
+
+
+def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]:
+    if checkpoint_flags.trains_nothing(vars(args)):
+        # --save belongs to the run that this job only reads.
+        return {"every_seconds": None}
+    if not args.save:
+        notes.append("There is no --save, so the run is lost if the job ends or loses snapshots.")
+        return {"every_seconds": None}
+    # Without an interval, Megatron saves after the last step.
+    return {
+        "location": absolute_path(args.save),
+        "every_steps": min(args.save_interval or steps, MOST_STEPS),
+    }
+
+
+def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
+    context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
+    chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
+    group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
+    lacking = features.why_not_fewer(has_experts=bool(args.num_experts))
+    unreadable = features.why_no_snapshots(has_fsdp=args.use_megatron_fsdp)
+    found = {
+        "bridge": getattr(args, "bridge", None),
+        "context": context,
+        "replicas_together": ranks_together(args) // args.tensor_model_parallel_size,
+        "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
+        **neighbor_settings(args, os.environ),
+        "virtual_stages": chunks,
+        "microbatch_group": group if chunks else None,
+        "why_not_fewer": why_not(args) or lacking or None,
+        "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
+        "why_no_recomputation": why_no_recomputation(args) or None,
+        "cuda_graphs": cuda_graphs.kind_of(args),
+        "why_no_skips": skips.why_no_skips(args) or None,
+        "skips_count_from": 0 if skips.counts_from() == 0 else None,
+        "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
+        "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,
+        "state_bytes": _state_bytes(args) or None,
+        "guests": _guests(args),
+        "load": _load(args) or None,
+    }
+    if checkpoint_flags.trains_nothing(vars(args)):
+        found["why_no_snapshots"] = checkpoint_flags.TRAINS_NOTHING
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def _why_not_in_place(args: Namespace, script: Script, execs: int) -> str:
+    if execs:
+        return "the script must exec Python for each new rank"
+    if script.wrapper:
+        return "the --no-python wrapper must run again for each new rank"
+    return why_not_in_place(args)
+
+
+def _guests(args: Namespace) -> dict[str, Any]:
+    found: dict[str, Any] = {
+        "why_not": guest_limits.why_no_guests(args) or features.why_no_guests()
+    }
+    if not found["why_not"]:
+        found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
+        if args.pipeline_model_parallel_size > 1:
+            found["why_same_stages"] = guest_limits.why_same_stages(args)
+    found["model"] = model_sizes(args)
+    return {name: value for name, value in found.items() if value}
+
+
+def _state_bytes(args: Namespace) -> int:
+    """Return a low estimate of the bytes of weights and optimizer state.
+
+    Only the model's large matrices are counted.
+    """
+    flags = vars(args)
+    if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
+        return 0
+    hidden, layers = args.hidden_size, args.num_layers
+    parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
+    if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
+        sparse = expert_layers(args)
+        matrices, width = 3 if args.swiglu else 2, flags.get("moe_latent_size") or hidden
+        experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
+        dense = (layers - sparse) * hidden * args.ffn_hidden_size
+        parameters += matrices * (dense + sparse * width * experts)
+        if not (args.multi_latent_attention or args.experimental_attention_variant):
+            # The projections of the queries and of the output.
+            parameters += layers * 2 * hidden * args.kv_channels * args.num_attention_heads
+    is_plain_adam = args.optimizer == "adam" and not args.use_precision_aware_optimizer
+    return int(parameters * (12 if is_plain_adam else 4))
+
+
+def _load(args: Namespace) -> dict[str, Any]:
+    non_persistent = None
+    if args.non_persistent_ckpt_type == "global":
+        inside = args.load and f"{args.load}/non_persistent"
+        non_persistent = args.non_persistent_global_ckpt_dir or inside
+    iteration = 1 if args.moe_use_upcycling else getattr(args, "override_ckpt_iteration", None)
+    found = {
+        "folder": absolute_path(args.load),
+        "non_persistent": absolute_path(non_persistent),
+        "step": args.ckpt_step or None,
+        "finetune": args.finetune or None,
+        "iteration": iteration,
+        "pretrained": absolute_path(args.pretrained_checkpoint),
+        "resets": checkpoint_flags.given(checkpoint_flags.Treatment.RESETS, vars(args)) or None,
+    }
+    return {name: value for name, value in found.items() if value is not None}
+
+
+def absolute_path(directory: str | None) -> str | None:
+    """Return a flag's directory as an absolute path or a URL, or None if the flag is unset."""
+    if not directory:
+        return None
+    return directory if "://" in str(directory) else str(Path(directory).absolute())
