@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from operator import itemgetter
+from types import CodeType
 from typing import Any
 from unittest.mock import patch
 
@@ -49,9 +50,13 @@ class Feature:
     set_up: Callable[[], None] | None = None
     """A change to Megatron that is not a hook, and is made once."""
 
+    def tables(self) -> list[Table]:
+        """Return all hooks."""
+        return [self.permanent, *self.hooks.values(), *self.inner_hooks.values()]
+
     def names(self) -> list[Name]:
         """Return all declared names."""
-        declared = self.permanent, *self.hooks.values(), *self.inner_hooks.values(), self.uses
+        declared = *self.tables(), self.uses
         return [Name.parse(text) for texts in declared for text in texts]
 
     def why_off(self) -> str:
@@ -91,6 +96,15 @@ def install(features: Iterable[Feature]) -> None:
             if not name.missing():
                 _patch_of(name).is_helper = True
     _activate()
+
+
+def feature_of(code: CodeType) -> Feature | None:
+    """Return the installed feature that has `code` as a hook or as its `set_up`."""
+    for feature in sorted(_installed, key=lambda it: it.name):
+        functions = [feature.set_up, *(it for table in feature.tables() for it in table.values())]
+        if any(getattr(it, "__code__", None) is code for it in functions):
+            return feature
+    return None
 
 
 def attach(*objects: object) -> None:

@@ -2,14 +2,19 @@
 
 A name is ``module:function``, ``module:Class.method`` or ``module:Class.attribute``. Without a
 module, it is a function of the training loop, wherever Megatron-LM or Bridge has it (`library`).
-The parameters that everstep reads or sets follow in parentheses, and a ``?`` marks a name or a
-parameter that it can do without, as in ``megatron.training.training:evaluate(config, verbose?)?``.
+The parameters that everstep reads or sets follow in parentheses, with a ``?`` if it can do without.
+
+A name that only some versions have ends with them, as in ``evaluate(verbose?) from 0.16 to 0.17``.
+It is used wherever it exists, but these versions must have it, because a fork that has renamed it
+would otherwise pass for an older Megatron. A final ``?`` is for a name that no version promises,
+such as one of another package.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -32,6 +37,7 @@ _FORMERLY: Final = {
     "megatron.training.datasets.data_samplers": "megatron.legacy.data.data_samplers",  # Up to 0.15.
 }
 """The modules that Megatron has moved. Its loop imports the one that it has."""
+_VERSIONS: Final = re.compile(r"(.*?)(?: from 0\.(\d+))?(?: to 0\.(\d+))?")
 
 
 class Name(NamedTuple):
@@ -41,15 +47,20 @@ class Name(NamedTuple):
     path: str
     parameters: tuple[str, ...]
     is_optional: bool
+    """Whether the Megatron that is imported may lack it."""
 
     @classmethod
     def parse(cls, text: str) -> Name:
         """Split a declaration, and look up its module if it names none."""
+        parts = _VERSIONS.fullmatch(text)
+        assert parts is not None
+        text, first, last = parts.groups()
+        is_optional = not _is_between(first, last) if first or last else text.endswith("?")
         name, _, parameters = text.removesuffix("?").rstrip(")").partition("(")
         module, path = (name if ":" in name else library.current().locate(name)).split(":")
         if module not in sys.modules and _FORMERLY.get(module) in sys.modules:
             module = _FORMERLY[module]
-        return cls(module, path, tuple(parameters.replace(",", " ").split()), text.endswith("?"))
+        return cls(module, path, tuple(parameters.replace(",", " ").split()), is_optional)
 
     def place(self) -> tuple[object, str]:
         """Return the module or class that has the name, and the name within it."""
@@ -96,6 +107,17 @@ class Name(NamedTuple):
         if (lacking := _missing(self)) or not (self.parameters and self.in_copies()):
             return lacking
         return _missing_parameter(self, self.signature(), f"the script's {self.path}")
+
+
+def _is_between(first: str | None, last: str | None) -> bool:
+    """Return whether the imported Megatron is known to be within these minor versions of 0."""
+    info: Any = sys.modules.get("megatron.core.package_info")
+    if not hasattr(info, "MINOR"):
+        return False
+    version = info.MAJOR, info.MINOR
+    # A checkout from before a release may still have the names of the previous one.
+    oldest = info.MAJOR, info.MINOR - bool(getattr(info, "PRE_RELEASE", ""))
+    return oldest >= (0, int(first or 0)) and (last is None or version <= (0, int(last)))
 
 
 @cache

@@ -40,6 +40,12 @@ class Call:
     def arguments(self, arguments: dict[str, Any]) -> None:
         self._names, self._arguments = self._positional(), arguments
 
+    @property
+    def has_other_names(self) -> bool:
+        """Whether a wrapper has added or removed an argument."""
+        given = {*self._names, *self._named}
+        return self._arguments is not None and self._arguments.keys() != given
+
     def _positional(self) -> list[str]:
         # The values of `*args` have no names, so their indexes serve as keys.
         names, count = self._names, len(self._given)

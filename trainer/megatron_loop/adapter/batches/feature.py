@@ -13,9 +13,11 @@ BATCHES: Final = Feature(
     hooks={
         BatchRecorder: {
             "build_train_valid_test_data_iterators": BatchRecorder.build_iterators,
-            "build_pretraining_data_loader(dataset, consumed_samples)?": BatchRecorder.build_loader,
+            "build_pretraining_data_loader(dataset, consumed_samples) from 0.13": (
+                BatchRecorder.build_loader
+            ),
             "train_step": BatchRecorder.train_step,
-            "dummy_train_step?": BatchRecorder.next_step,
+            "dummy_train_step from 0.13": BatchRecorder.next_step,
         }
     },
     uses=("megatron.core.num_microbatches_calculator:get_current_running_global_batch_size",),

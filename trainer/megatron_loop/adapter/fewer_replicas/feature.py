@@ -29,23 +29,25 @@ Scripts wrap, copy and extend that function, so its own start and end are no pla
 _KINDS = "no_pipelining", "pipelining_with_interleaving", "pipelining_without_interleaving"
 _OF_TABLE = "num_microbatches, num_model_chunks, microbatch_group_size_per_vp_stage"
 _IN_STEPS = {
-    f"{REDUCTIONS_END}?": padding.end_reductions,
+    f"{REDUCTIONS_END} from 0.15": padding.end_reductions,
     "megatron.core.rerun_state_machine:RerunDataIterator.__next__": padding.read_batch,
     f"{_SCHEDULES}:forward_step_calc_loss(num_microbatches)": padding.end_forward,
     f"{_SCHEDULES}:get_schedule_table({_OF_TABLE})": groups.schedule_table,
     f"{_SCHEDULES}:backward_step(output_tensor)": padding.backward,
-    f"{_SCHEDULES}:backward_step_multimodule(output_tensor)?": padding.backward,
+    f"{_SCHEDULES}:backward_step_multimodule(output_tensor) from 0.17": padding.backward,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.forward(ctx)": padding.attach_loss,
     f"{_MOE}.moe_utils:MoEAuxLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
-    f"{_COUNT_TOKENS}?": padding.skip_padding,
-    f"{_MOE}.moe_logging:MoEMetricsTracker.record(value)?": padding.log_router_loss,
-    f"{_MOE}.router:save_to_aux_losses_tracker(loss)?": padding.log_router_loss,  # Up to 0.17.
+    f"{_COUNT_TOKENS} from 0.16": padding.skip_padding,
+    f"{_MOE}.moe_logging:MoEMetricsTracker.record(value) from 0.18": padding.log_router_loss,
+    f"{_MOE}.router:save_to_aux_losses_tracker(loss) to 0.17": padding.log_router_loss,
     f"{_MTP}:MTPLossAutoScaler.forward(ctx)": padding.attach_loss,
     f"{_MTP}:MTPLossAutoScaler.backward(ctx)": padding.auxiliary_gradient,
-    f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker?": padding.log_mtp_loss,
-    f"{_MTP}:MTPLossLoggingHelper.save_loss_to_tracker?": padding.log_mtp_loss,  # Up to 0.18.
-    f"{_MTP}:MTPLossLoggingHelper.save_kd_loss_to_tracker?": padding.skip_padding,  # From 0.21 on.
-    "megatron.training.training:update_seqlen_stats_from_cu_seqlens?": padding.skip_padding,
+    f"{_MTP}:MTPLossLoggingHelper.save_metrics_to_tracker from 0.19": padding.log_mtp_loss,
+    f"{_MTP}:MTPLossLoggingHelper.save_loss_to_tracker to 0.18": padding.log_mtp_loss,
+    f"{_MTP}:MTPLossLoggingHelper.save_kd_loss_to_tracker from 0.21": padding.skip_padding,
+    "megatron.training.training:update_seqlen_stats_from_cu_seqlens from 0.18": (
+        padding.skip_padding
+    ),
     "megatron.training.utils:average_losses_across_data_parallel_group(losses)": (
         padding.average_losses
     ),
@@ -57,17 +59,28 @@ DUMMY_MICROBATCHES: Final = Feature(
     hooks={
         Padding: {
             "get_forward_backward_func": Padding.schedule,
-            f"{_FULL_GRAPH}.data_read(training, num_microbatches)?": Padding.read_for_graph,
-            f"{_GRAPHS}:TECudaGraphHelper.create_cudagraphs?": Padding.capture_layers,
+            f"{_FULL_GRAPH}.data_read(training, num_microbatches) from 0.14": (
+                Padding.read_for_graph
+            ),
+            f"{_GRAPHS}:TECudaGraphHelper.create_cudagraphs from 0.14": Padding.capture_layers,
             **{
-                f"{_SCHEDULES}:forward_backward_{kind}(num_microbatches)?": Padding.run_directly
+                f"{_SCHEDULES}:forward_backward_{kind}(num_microbatches) from 0.13": (
+                    Padding.run_directly
+                )
                 for kind in _KINDS
             },
             **{name: Padding.in_steps(hook) for name, hook in _IN_STEPS.items()},
         }
     },
     uses=(
-        f"{_GRAPHS}:get_num_microbatches?",
+        f"{_GRAPHS}:get_num_microbatches from 0.14",
+        *in_module(
+            "megatron.core.num_microbatches_calculator",
+            "ConstantNumMicroBatchesCalculator",
+            "_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
+            "get_current_global_batch_size",
+            "get_micro_batch_size",
+        ),
         "megatron.core.utils:get_model_config",
         "megatron.training.global_vars:_GLOBAL_ARGS",
     ),
@@ -85,7 +98,7 @@ FEWER_REPLICAS: Final = Feature(
             VALIDATE: World.validate,
             "save_checkpoint": World.with_real_sizes,
             "load_checkpoint": World.with_real_sizes,
-            BATCH_PARALLEL_SIZE: World.batch_parallel_size,  # From 0.21 on.
+            BATCH_PARALLEL_SIZE: World.batch_parallel_size,
         },
         Loaders: {
             "build_train_valid_test_data_loaders": Loaders.build_loaders,
@@ -95,7 +108,7 @@ FEWER_REPLICAS: Final = Feature(
     uses=(
         "get_num_microbatches",
         "mpu",
-        "megatron.training.global_vars:get_run_config?",  # From 0.21 on.
+        "megatron.training.global_vars:get_run_config from 0.21",
         "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
         *in_module(
             "megatron.core.parallel_state",
@@ -122,7 +135,7 @@ VARYING_BATCHES: Final = Feature(
             "megatron.core.optimizer_param_scheduler:OptimizerParamScheduler.step(increment)": (
                 VaryingBatches.advance_schedule
             ),
-            "num_floating_point_operations(batch_size)?": VaryingBatches.count_flops,
+            "num_floating_point_operations(batch_size) from 0.13": VaryingBatches.count_flops,
             "training_log": VaryingBatches.log,
             "save_checkpoint_and_time": VaryingBatches.after_step,
             "checkpoint_and_decide_exit": VaryingBatches.after_step,

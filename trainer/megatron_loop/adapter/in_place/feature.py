@@ -15,7 +15,7 @@ KEPT_DATA: Final = Feature(
     without="A recovery in place opens them again.",
     inner_hooks={
         KeptData: {
-            f"{_FLAGS}._get_field_docstrings(src_cfg_class)?": KeptData.read_help,
+            f"{_FLAGS}._get_field_docstrings(src_cfg_class) from 0.16": KeptData.read_help,
             f"{_DATASETS}.indexed_dataset:IndexedDataset.initialize(mmap)": KeptData.open_files,
             f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices": KeptData.build_indexes,
             f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices": (

@@ -23,8 +23,8 @@ FINDING_GRIDS: Final = Feature(
     permanent={"torch.distributed.distributed_c10d:_new_group_with_tag": without_nccl},
     hooks={
         Grids: {
-            f"{_GRID}.__init__?": Grids.note_grid,
-            f"{_COMMUNICATOR}.__init__?": Grids.note_communicator,
+            f"{_GRID}.__init__ from 0.14": Grids.note_grid,
+            f"{_COMMUNICATOR}.__init__ from 0.16": Grids.note_communicator,
         }
     },
 )
@@ -55,11 +55,13 @@ MIMO_FEWER_REPLICAS: Final = Feature(
             "megatron.training.arguments:parse_args": FullJob.parse,
             VALIDATE: FullJob.validate,
             "train(pg_collection)": FullJob.train,
-            f"{CONTAINER}.get_model_world_size?": FullJob.model_world_size,  # From 0.21 on.
+            f"{CONTAINER}.get_model_world_size from 0.21": FullJob.model_world_size,
         },
         ModuleSizes: {
             "train": ModuleSizes.train,
-            "megatron.training.checkpointing:_load_base_checkpoint?": ModuleSizes.read_checkpoint,
+            "megatron.training.checkpointing:_load_base_checkpoint from 0.13": (
+                ModuleSizes.read_checkpoint
+            ),
         },
         MimoRank: {
             "build_train_valid_test_datasets": MimoRank.build_loaders,

@@ -62,15 +62,15 @@ MEGATRON_LM_GUESTS: Final = Feature(
         GuestLoop: {
             VALIDATE: GuestLoop.change_arguments,
             "get_megatron_optimizer": GuestLoop.without_optimizer,
-            "get_megatron_muon_optimizer?": GuestLoop.without_optimizer,  # Up to 0.17.
+            "get_megatron_muon_optimizer from 0.16 to 0.17": GuestLoop.without_optimizer,
             "get_optimizer_param_scheduler": GuestLoop.without_scheduler,
             "setup_model_and_optimizer": GuestLoop.set_up,
             "train(config, model, forward_step_func, train_data_iterator)": GuestLoop.train,
         },
     },
     uses=(
-        "_seqlen_stats_in_iteration?",  # From 0.18 on.
-        "update_train_iters?",  # Up to 0.20.
+        "_seqlen_stats_in_iteration from 0.18",
+        "update_train_iters to 0.20",
         "finalize_model_grads",
     ),
 )

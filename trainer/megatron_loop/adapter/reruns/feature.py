@@ -34,7 +34,7 @@ RERUNS: Final = Feature(
         "RerunMode.VALIDATE_RESULTS",
         "RerunStateMachine.checkpoint_requested",
         "RerunStateMachine.failed_validation_call",
-        "RerunStateMachine.first_iteration_complete?",  # From 0.14 on.
+        "RerunStateMachine.first_iteration_complete from 0.14",
         "RerunStateMachine.initial_result",
         "RerunStateMachine.rerun_requested",
         "RerunStateMachine.validate_result",

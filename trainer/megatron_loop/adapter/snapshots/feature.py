@@ -12,11 +12,11 @@ from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStar
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
     without="A recovery loads the newest checkpoint, whose weights are not checked for NaN.",
-    helpers=("update_num_microbatches?",),
+    helpers=("update_num_microbatches",),
     hooks={
-        LoopStart: {"update_num_microbatches?": LoopStart.update_batch_size},
+        LoopStart: {"update_num_microbatches from 0.13": LoopStart.update_batch_size},
         SavedEntries: {
-            "megatron.training.checkpointing:generate_state_dict?": SavedEntries.generate
+            "megatron.training.checkpointing:generate_state_dict from 0.13": SavedEntries.generate
         },
     },
     uses=(
@@ -28,7 +28,7 @@ SNAPSHOTS: Final = Feature(
         ),
         *in_module(
             "megatron.core.optimizer.cpu_offloading.hybrid_optimizer",
-            "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo?",
+            "HybridDeviceOptimizer._sync_sub_optimizers_state_to_hdo from 0.13",
         ),
         *in_module(
             "megatron.core.optimizer.distrib_optimizer",
@@ -47,8 +47,8 @@ SNAPSHOTS: Final = Feature(
         ),
         *in_module(
             "megatron.core.rerun_state_machine",
-            "RerunStateMachine.large_value_counts?",
-            "RerunStateMachine.max_values?",
+            "RerunStateMachine.large_value_counts from 0.13",
+            "RerunStateMachine.max_values from 0.13",
             "get_rerun_state_machine",
         ),
         "megatron.core.tensor_parallel.random:get_cuda_rng_tracker",

@@ -23,7 +23,6 @@ from everstep.trainer.megatron_loop.adapter.steps.savers import QUEUES, SHARED, 
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
 from everstep.trainer.megatron_loop.adapter.steps.skips import Skips
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
-from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 _DATASETS = "megatron.core.datasets"
 _BUILDER = f"{_DATASETS}.blended_megatron_dataset_builder:BlendedMegatronDatasetBuilder"
@@ -45,7 +44,7 @@ STEPS: Final = Feature(
             f"{_SCHEDULER}.__init__": Hyperparameters.build,
             f"{_SCHEDULER}.load_state_dict": Hyperparameters.load,
         },
-        Phases: {f"{_BUILDER}.build?": Phases.build, "train": Phases.train},
+        Phases: {f"{_BUILDER}.build from 0.13": Phases.build, "train": Phases.train},
         Skips: {"train": Skips.train, "train_step": Skips.train_step},
         # An iteration must be recorded as logged before `TrainingLoop` has its snapshot taken.
         LoggerHooks: {
@@ -57,7 +56,7 @@ STEPS: Final = Feature(
             "build_train_valid_test_data_iterators": TrainingLoop.build_iterators,
             "train": TrainingLoop.train,
             "train_step(forward_backward_func?)": TrainingLoop.train_step,
-            "dummy_train_step?": TrainingLoop.skip_step,
+            "dummy_train_step from 0.13": TrainingLoop.skip_step,
             "evaluate": TrainingLoop.evaluate,
             "save_checkpoint_and_time": TrainingLoop.save_checkpoint,
             "checkpoint_and_decide_exit": TrainingLoop.end_step,
@@ -68,7 +67,7 @@ STEPS: Final = Feature(
     inside=("train",),
     uses=(
         f"{_ITERATOR}.iterable",
-        "megatron.core.optimizer.optimizer:param_group_identifier_keys?",  # From 0.13 on.
+        "megatron.core.optimizer.optimizer:param_group_identifier_keys from 0.13",
         "megatron.training.training:unwrap_model",
         *in_module(
             "megatron.core.parallel_state",
@@ -89,14 +88,14 @@ MEGATRON_LM: Final = Feature(
     # A script enters Megatron here, and the hooks must be around its functions by then.
     permanent={
         "pretrain": enter_loop,
-        "megatron.training.arguments:parse_and_validate_args?": Call.__call__,
+        "megatron.training.arguments:parse_and_validate_args from 0.18": lambda call: call(),
     },
     set_up=watch_for_copies,
     hooks={
         MegatronLoop: {
             "setup_model_and_optimizer": MegatronLoop.set_up,
             "train": MegatronLoop.keep_time_limit,
-            "num_floating_point_operations?": MegatronLoop.count_flops,
+            "num_floating_point_operations from 0.13": MegatronLoop.count_flops,
             "training_log(iteration, loss_dict, grad_norm, skipped_iter, learning_rate, "
             "loss_scale)": MegatronLoop.log,
             "checkpoint_and_decide_exit(iteration, num_floating_point_operations_so_far)": (
@@ -106,13 +105,15 @@ MEGATRON_LM: Final = Feature(
         },
         MegatronLoads: {
             VALIDATE: MegatronLoads.validate,
-            "initialize_megatron?": MegatronLoads.initialize,
+            "initialize_megatron from 0.13": MegatronLoads.initialize,
             "setup_model_and_optimizer": MegatronLoads.set_up,
             "load_checkpoint": MegatronLoads.load,
             "train": MegatronLoads.train,
         },
         FinishedData: {
-            f"{SAMPLER}.__init__(total_samples, consumed_samples)?": FinishedData.create_sampler
+            f"{SAMPLER}.__init__(total_samples, consumed_samples) from 0.13": (
+                FinishedData.create_sampler
+            ),
         },
         LoggerHooks: {
             "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
@@ -121,13 +122,13 @@ MEGATRON_LM: Final = Feature(
     },
     # A script's wrapper sees a recovery as a load.
     inside=("load_checkpoint",),
-    helpers=("num_floating_point_operations?", "maybe_finalize_async_save"),
+    helpers=("num_floating_point_operations", "maybe_finalize_async_save"),
     inner_hooks={
         MegatronLoads: {
             "setup_model_and_optimizer": MegatronLoads.load_without_flag,
             "megatron.training.checkpointing:load_checkpoint": MegatronLoads.load_directly,
         },
-        Skips: {"dummy_train_step(data_iterator)?": Skips.discard_batch},
+        Skips: {"dummy_train_step(data_iterator) from 0.13": Skips.discard_batch},
     },
     uses=(
         "_TRAIN_START_TIME",
@@ -174,7 +175,7 @@ SAVE_ERRORS: Final = Feature(
             "save_checkpoint_and_time": SaveErrors.save_and_time,
             "save_checkpoint": SaveErrors.save,
             "schedule_async_save(async_request)": SaveErrors.schedule,
-            "compute_throughputs_and_append_to_progress_log?": SaveErrors.log_progress,
+            "compute_throughputs_and_append_to_progress_log from 0.13": SaveErrors.log_progress,
             # At these places, a write may be followed by a collective of only some ranks.
             "ensure_directory_exists": SaveErrors.make_directory,
             f"{_WRITER}.prepare_local_plan": SaveErrors.make_directory,
@@ -189,8 +190,10 @@ SAVE_QUEUE: Final = Feature(
     without="The first save after a recovery waits for a new Python process.",
     hooks={
         SaveQueue: {
-            f"{_STRATEGIES}.torch:TorchDistSaveShardedStrategy.save?": SaveQueue.save,
-            f"{_STRATEGIES}.filesystem_async:get_write_results_queue?": SaveQueue.results_queue,
+            f"{_STRATEGIES}.torch:TorchDistSaveShardedStrategy.save from 0.13": SaveQueue.save,
+            f"{_STRATEGIES}.filesystem_async:get_write_results_queue from 0.17 to 0.19": (
+                SaveQueue.results_queue
+            ),
         }
     },
 )
@@ -204,7 +207,7 @@ SAVERS: Final = Feature(
     "replacing a dead saver",
     without="If the process of --use-persistent-ckpt-worker dies, the next save hangs.",
     hooks={
-        Savers: {"save_checkpoint?": Savers.save}
+        Savers: {"save_checkpoint": Savers.save}
         | {
             f"{caller}.{method}?": hook
             for caller in _CALLERS
@@ -258,7 +261,7 @@ DATA_INDEXES: Final = Feature(
             (
                 f"{_DATASETS}.blended_dataset:BlendedDataset._build_indices",
                 f"{_DATASETS}.gpt_dataset:GPTDataset._build_document_sample_shuffle_indices",
-                f"{_DATASETS}.masked_dataset:MaskedWordPieceDataset._build_sample_index?",
+                f"{_DATASETS}.masked_dataset:MaskedWordPieceDataset._build_sample_index from 0.13",
             ),
             data_indexes.build,
         ),
@@ -276,7 +279,7 @@ WORKAROUNDS: Final = (
     Feature(
         "the workaround for Python 3.13",
         _AS_STOCK,
-        uses=("megatron.core.safe_globals:SafeDCPUnpickler._SAFE_CLASSES?",),
+        uses=("megatron.core.safe_globals:SafeDCPUnpickler._SAFE_CLASSES from 0.21",),
         set_up=workarounds.allow_paths_in_checkpoints,
     ),
     Feature(

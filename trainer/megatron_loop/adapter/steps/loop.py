@@ -122,12 +122,17 @@ class TrainingLoop(ABC):
         hooks.attach(ScheduleLookup())
 
     @property
+    def callbacks(self) -> Any:
+        """The script's CallbackManager, or None if the loop has none."""
+        return self._train_arguments.get("callback_manager")
+
+    @property
     def training_callback(self) -> str:
         """The name of the first training event for which the script registered a callback.
 
         It is "" if there is none, as always up to Megatron 0.19, which has no callbacks.
         """
-        callbacks = self._train_arguments.get("callback_manager")
+        callbacks = self.callbacks
         events = ("on_train_start", "on_train_step_start", "on_train_step_end")
         return next((event for event in events if callbacks and callbacks.has_callbacks(event)), "")
 
@@ -260,7 +265,7 @@ class TrainingLoop(ABC):
         self._train_arguments = self._train_arguments or dict(call.arguments)
         self._ensure_logged(step := self._state.iteration - 1)
         exits = self._end(step, exits=bool(call()))
-        callbacks = self._train_arguments.get("callback_manager")
+        callbacks = self.callbacks
         is_cut_short = self._is_told_to_exit and not sigterm.exits_in_order.is_set()
         if is_cut_short and callbacks and callbacks.has_callbacks("on_train_end"):
             # Megatron's own exit would tell the script that training is over.
@@ -356,9 +361,8 @@ class MegatronLoop(TrainingLoop):
         return flops
 
     def log(self, call: Call) -> Any:
-        from megatron.training import get_args
-
-        given, args = call.arguments, get_args()
+        given = call.arguments
+        args = self._library.arguments()
         samples = range(self._consumed, counters().consumed_train_samples)
         logged = Logged(
             dict(given["loss_dict"]),

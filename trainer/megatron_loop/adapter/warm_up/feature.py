@@ -21,17 +21,22 @@ _IN_BOTH_LOOPS: Final[Table] = {
     "train_step": SingleStep.train_step,
     "save_checkpoint": SingleStep.skip,
     # Rank 0 has run `make` already.
-    "megatron.core.datasets.utils:compile_helpers?": SingleStep.skip,
+    "megatron.core.datasets.utils:compile_helpers from 0.13": SingleStep.skip,
     # The invented activations may lead to a NaN, and the invented shards do not add up.
     "megatron.core.rerun_state_machine:RerunStateMachine.validate_result": SingleStep.skip,
-    f"{_FSDP}:validate_uneven_dtensor?": SingleStep.skip,
+    f"{_FSDP}:validate_uneven_dtensor from 0.14": SingleStep.skip,
     "torch.distributed.checkpoint.filesystem:FileSystemReader.read_data": SingleStep.refuse_load,
 }
 _SERVICES: Final = (
-    "megatron.training.initialize:init_persistent_async_worker?",
+    "megatron.training.initialize:init_persistent_async_worker from 0.13",
     *in_module(
         "megatron.training.global_vars",
-        *("_set_tensorboard_writer?", "_set_wandb_writer?", "_set_one_logger?", "_set_telemetry?"),
+        *(
+            "_set_tensorboard_writer from 0.13",
+            "_set_wandb_writer from 0.13",
+            "_set_one_logger from 0.13",
+            "_set_telemetry from 0.21",
+        ),
     ),
 )
 

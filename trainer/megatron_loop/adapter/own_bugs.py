@@ -1,0 +1,134 @@
+"""The one rule that tells a bug of everstep's from the errors that only pass through its code.
+
+An error belongs to the innermost frame that neither is a library's nor merely forwards a call. It
+is a bug if that frame is everstep's, unless it is of the machine or comes from a `raise` statement.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import sys
+import traceback
+from itertools import takewhile
+from types import FrameType
+from typing import Final, NamedTuple
+
+from everstep.health.error_causes import ErrorCause, cause_of_crash, chain_of, device_error
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
+from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.base.errors import classify, describe
+
+MAX_FRAMES: Final = 12
+_LIBRARIES: Final = {"torch", "numpy", *sys.stdlib_module_names}
+_WORK_FOR_SCRIPT: Final = (
+    *("torch.autograd", "torch.distributed", "torch.utils.data"),
+    *("everstep.trainer.script", "everstep.trainer.selftest"),
+    "everstep.trainer.inspection.private_files",
+    "everstep.trainer.megatron_loop.communicators",
+    *(f"{__package__}.{name}" for name in ("imports", "preloading", "stand_ins", "tripwires")),
+)
+"""The modules that run the script's code, imports and collectives, and so raise its errors."""
+_PACKAGES: Final = {"snapshots": SNAPSHOTS, "reduced_tp": REDUCED_TP}
+"""The features whose code also runs in the hooks of others, by the name of their packages."""
+
+
+class Bug(NamedTuple):
+    """An unexpected error of everstep's own code."""
+
+    summary: str
+    """A clause with the error, its feature and its line."""
+    traceback: str
+    feature: str
+    """The name of the feature, if a job can do without it, or else ""."""
+
+
+class _Place(NamedTuple):
+    frame: FrameType
+    line: int
+    offset: int
+
+    @property
+    def module(self) -> str:
+        return str(self.frame.f_globals.get("__name__"))
+
+    @property
+    def instruction(self) -> str:
+        return dis.opname[self.frame.f_code.co_code[self.offset]]
+
+    @property
+    def is_ours(self) -> bool:
+        return self.module.startswith("everstep.") and not self.module.startswith(_WORK_FOR_SCRIPT)
+
+    @property
+    def is_library(self) -> bool:
+        package = self.module.partition(".")[0]
+        return package in _LIBRARIES and not self.module.startswith(_WORK_FOR_SCRIPT)
+
+
+def bug_in(error: BaseException) -> Bug | None:
+    """Return the bug of everstep's that has raised `error`, or None if something else has."""
+    if device_error(error) or classify(error)[0] is not ErrorCause.SCRIPT:
+        return None
+    for link in chain_of(error, with_handled=False):
+        is_of_machine = cause_of_crash(describe(link)) is not ErrorCause.SCRIPT
+        is_expected = isinstance(link, OSError | StopIteration) or not isinstance(link, Exception)
+        places = _places_of(link)
+        blamed = _from_culprit(places)
+        if is_of_machine or is_expected or not blamed:
+            return None
+        if blamed[0].is_ours or hooks.feature_of(blamed[0].frame.f_code):
+            is_refusal = blamed[0].is_ours and blamed[0].instruction == "RAISE_VARARGS"
+            if is_refusal and not isinstance(link, AssertionError):
+                return None
+            return _bug(link, places, blamed)
+    return None
+
+
+def _places_of(error: BaseException) -> list[_Place]:
+    """Return the frames of an error from the innermost on, with those that it has yet to pass."""
+    places: list[_Place] = []
+    trace = error.__traceback__
+    while trace is not None:
+        places.insert(0, _Place(trace.tb_frame, trace.tb_lineno, trace.tb_lasti))
+        trace = trace.tb_next
+    while places and (caller := places[-1].frame.f_back):
+        places.append(_Place(caller, caller.f_lineno, caller.f_lasti))
+    return places
+
+
+def _from_culprit(places: list[_Place]) -> list[_Place]:
+    """Drop the inner frames that have only done what their callers asked for."""
+    is_in_hooks = False
+    for index, place in enumerate(places):
+        code = place.frame.f_code
+        unpacks = place.instruction == "CALL_FUNCTION_EX"
+        if is_in_hooks:
+            is_in_hooks = code.co_name not in ("entry", "wrapped")
+        elif code is Call.__call__.__code__ and unpacks:
+            is_in_hooks = not place.frame.f_locals["self"].has_other_names
+        elif not (place.is_library or (unpacks and code.co_flags & inspect.CO_VARARGS)):
+            return places[index:]
+    return []
+
+
+def _bug(error: BaseException, places: list[_Place], blamed: list[_Place]) -> Bug:
+    culprit, *callers = blamed
+    own = [culprit, *takewhile(lambda it: it.is_ours or it.is_library, callers)]
+    feature = next(filter(None, map(_feature_at, own)), None)
+    part = f"code for {feature.name}" if feature else "own code"
+    text = describe(error)
+    shown = places[: len(places) - len(blamed) + MAX_FRAMES]
+    stack = traceback.StackSummary.extract((it.frame, it.line) for it in reversed(shown))
+    return Bug(
+        f"everstep's {part} raised {text} (in line {culprit.line} of {culprit.module})",
+        "".join(["Traceback (most recent call last):\n", *stack.format(), text]),
+        feature.name if feature and feature.without else "",
+    )
+
+
+def _feature_at(place: _Place) -> hooks.Feature | None:
+    package = place.module.rpartition(".")[0].rpartition(".")[2]
+    return _PACKAGES.get(package) or hooks.feature_of(place.frame.f_code)
