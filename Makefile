@@ -154,6 +154,23 @@ chaos: setup-all conda-setup ## Run the long failure tests that CI only samples 
 list-chaos: ## List the parts of `make chaos`, which are targets of about an hour each
 	@printf '%s\n' $(CHAOS_PARTS)
 
+# Megatron compiles its dataset helpers in the checkout, for the python3 on PATH. Two replicas at TP2
+# are the smallest layout that has every kind of recovery.
+SMALL_GPT := --num-layers 2 --hidden-size 32 --num-attention-heads 4 --tensor-model-parallel-size 2 \
+	--seq-length 16 --max-position-embeddings 16 --micro-batch-size 1 --global-batch-size 4 \
+	--train-iters 100 --lr 1e-3 --hidden-dropout 0 --attention-dropout 0 --use-distributed-optimizer \
+	--mock-data --tokenizer-type NullTokenizer --vocab-size 255 --num-workers 0 --eval-iters 0 --eval-interval 100 \
+	--no-gradient-accumulation-fusion
+PRETRAIN_GPT := $(abspath $(wildcard $(MEGATRON_LM)/pretrain_gpt.py))
+verify-megatron: $(if $(PRETRAIN_GPT),conda-install engine-install) ## Run everstep verify on emulated GPUs, with the checkout in MEGATRON_LM (needs micromamba)
+	$(if $(PRETRAIN_GPT),,$(error MEGATRON_LM must name a checkout of Megatron-LM, but '$(MEGATRON_LM)' has no pretrain_gpt.py))
+	rm -rf runs/$@
+	PATH="$(abspath $(CONDA))/bin:$$PATH" CUDA_DEVICE_MAX_CONNECTIONS=1 $(call path,$(dir $(PRETRAIN_GPT))) \
+		python -m tests.emulator --gpus 4 --transformer-engine -- \
+		python -m everstep verify --nproc-per-node 4 --run-dir runs/$@ --set "health.burn_in='off'" $(PRETRAIN_GPT) $(SMALL_GPT)
+	@! grep -qE '"result":"(skipped|not_verified)"' runs/$@/verify.json \
+		|| { echo "Not every recovery could be verified with this Megatron. The table says why."; exit 1; }
+
 PEERS := $(VENV)-peers
 bench: kube-install $(PEERS)/.installed conda-setup ## Run the benchmarks of docs/benchmarks.md (needs micromamba)
 	$(BIN)/python -m benchmarks.uneven

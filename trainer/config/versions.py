@@ -17,6 +17,8 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 
 OWN_LOOP_NEEDS: Final = {"torch": "2.7", "megatron-core": "0.16"}
 PACKAGE_INFO: Final = "megatron/core/package_info.py"
+NEWEST_MEGATRON: Final = "0.21.0"
+"""The newest megatron-core that everstep's tests run on."""
 
 
 def installed_version(package: str) -> str | None:
@@ -71,6 +73,17 @@ def hidden_checkout() -> str | None:
     )
 
 
+def untested_megatron() -> str | None:
+    """Return a warning if the Megatron on the path is newer than any that was tested."""
+    found = installed_version("megatron-core")
+    if found is None or _release(found, parts=3) <= _release(NEWEST_MEGATRON, parts=3):
+        return None
+    return (
+        f"megatron-core {found} is newer than {NEWEST_MEGATRON}, the newest that this everstep was "
+        "tested with. Check your command with `everstep verify` (docs/verify.md)."
+    )
+
+
 def _megatron_copies() -> list[Path]:
     """Return the directories on the path that have a megatron.core, in Python's order."""
     found = []
@@ -88,5 +101,5 @@ def _wheel() -> Path | None:
     return None
 
 
-def _release(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+def _release(version: str, parts: int = 2) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:parts]]

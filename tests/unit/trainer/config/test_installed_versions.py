@@ -1,14 +1,17 @@
 """The versions of packages and checkouts, and the refusal of those that are too old."""
 
 import sys
+from pathlib import Path
 
 import pytest
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.versions import (
+    NEWEST_MEGATRON,
     check_own_loop_versions,
     hidden_checkout,
     installed_version,
+    untested_megatron,
 )
 
 
@@ -56,3 +59,15 @@ def test_own_loop_names_each_package_that_is_too_old(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(checkout(tmp_path, 9))
     with pytest.raises(ModelRefused, match=r"torch 2\.7 .*2\.6\.0.*megatron-core 0\.16 .*0\.9\.0"):
         check_own_loop_versions()
+
+
+def test_the_newest_tested_megatron_is_the_one_that_the_tests_install():
+    pins = (Path(__file__).parents[4] / "versions.mk").read_text().splitlines()
+    assert f"NEWEST_MEGATRON := {NEWEST_MEGATRON}" in pins
+
+
+@pytest.mark.parametrize(("ahead", "warns"), [(-12, False), (0, False), (1, True), (100, True)])
+def test_only_a_megatron_newer_than_the_tested_one_warns(tmp_path, monkeypatch, ahead, warns):
+    minor = int(NEWEST_MEGATRON.split(".")[1]) + ahead
+    monkeypatch.syspath_prepend(checkout(tmp_path, minor))
+    assert (f"0.{minor}.0 is newer" in (untested_megatron() or "")) is warns
