@@ -32,6 +32,8 @@ class Record(msgspec.Struct, frozen=True):
     """The first and the last iteration of each range, counted from 1 as in Megatron's log."""
     generation: int = 0
     """The rollbacks of all earlier recovery generations have been carried out."""
+    went_back_in: int = 0
+    """The generation that began the run's latest attempt, by abandoning steps."""
 
     def __post_init__(self) -> None:
         if not all(0 < first <= last for first, last in self.skipped_iterations):
@@ -79,15 +81,18 @@ def roll_back(
     """
     before, moved = read_record(save), []
     iterations = tuple((part.start + 1, part.stop) for part in merged(skips))
+    # The generations of a new run directory begin anew.
+    went_back_in = min(before.went_back_in, generation)
     if abandoned is not None:
+        went_back_in = generation
         # Whoever finds the earlier state must also find the skips.
-        _write(save, Record(iterations, min(before.generation, generation - 1)))
+        _write(save, Record(iterations, min(before.generation, generation - 1), went_back_in))
         moved = set_abandoned_aside(save, abandoned.start, abandoned.stop)
         for each in shards_on_disk(save):
             if each.snapshot.step >= abandoned.start:
                 moved.append(move_into(Path(each.snapshot.folder_in(save)), Path(save, SKIPPED)))
     if abandoned is not None or iterations or before != Record():
-        _write(save, Record(iterations, generation))
+        _write(save, Record(iterations, generation, went_back_in))
     return moved
 
 

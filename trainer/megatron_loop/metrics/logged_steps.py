@@ -3,6 +3,8 @@
 The record lets the next logging process remove the values of iterations that are redone, and resend
 the values that W&B never received. Each logging process writes one JSONL file. Its header has the
 paths of the log files and the first iteration, and is followed by a `Mark` for each iteration.
+
+The curves of an earlier `Attempt` are never removed, because they show why the run went back.
 """
 
 from __future__ import annotations
@@ -33,6 +35,20 @@ class Mark(NamedTuple):
     rows: Rows
 
 
+class Attempt(NamedTuple):
+    """The training since a run last went back, as the plan `generation` sees it."""
+
+    generation: int = 0
+    first_generation: int = 0
+    options: str = ""
+    """The skips, seed and hyperparameters. With others, an iteration is no repetition."""
+
+    def includes(self, header: dict[str, Any]) -> bool:
+        """Return whether the process that wrote this header was part of the attempt."""
+        has_same_options = header.get("options", self.options) == self.options
+        return bool(has_same_options and header.get("generation", 0) >= self.first_generation)
+
+
 class LoggedSteps:
     """The files in `folder` that record what each iteration logged to TensorBoard and W&B.
 
@@ -59,7 +75,7 @@ class LoggedSteps:
         """Append header fields to this process's record of what it has logged.
 
         The fields are `event_file` (TensorBoard's file), `offline_file` (W&B's file) and `begins`
-        (the iteration at which logging begins).
+        (the iteration at which logging begins), with the `generation` and `options` of its attempt.
         """
         self._append([header])
 
@@ -72,10 +88,10 @@ class LoggedSteps:
         headers = map(_header, self._earlier)
         return [Path(header["offline_file"]) for header in headers if "offline_file" in header]
 
-    def roll_back(self, iteration: int) -> None:
-        """Remove everything that earlier processes logged after `iteration`.
+    def roll_back(self, iteration: int, attempt: Attempt, curves: Path | None) -> None:
+        """Remove from the record what earlier processes logged after `iteration`.
 
-        This truncates both the record and the event files.
+        This also truncates the event files of the same `attempt` in the directory `curves`.
 
         TensorBoard's own purge uses the step of an event. It would also remove Megatron's "vs
         samples" plots, whose steps are sample counts.
@@ -83,10 +99,17 @@ class LoggedSteps:
         for path in list(self._earlier):
             header = _header(path)
             events = header.get("event_file")
+            # A later recovery from memory cannot tell where the attempt began.
+            kept = path.with_suffix(".kept")
+            if not attempt.includes(header):
+                kept.touch()
+            if events and (kept.exists() or Path(events).parent != curves):
+                events = None
             if header.get("begins", iteration) >= iteration:
                 if events:
                     Path(events).unlink(missing_ok=True)
                 path.unlink()
+                kept.unlink(missing_ok=True)
                 self._earlier.remove(path)
                 continue
             for end, mark in _marks_backwards(path):

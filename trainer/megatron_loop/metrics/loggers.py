@@ -3,8 +3,8 @@
 The last rank logs as in stock Megatron, and adds everstep's speed and memory metrics. Before an
 iteration's snapshot is committed, a background thread syncs the iteration's events to disk and
 records them in `logged_steps`. After a restart, the new last rank, on whichever node, truncates the
-event files to the iteration that it loaded. It also resumes the W&B run and sends the missing
-steps.
+event files to the iteration that it loaded, unless the run has gone back. It also resumes the W&B
+run and sends the missing steps.
 
 W&B cannot discard a step, so it keeps the first values of a step that is redone. If ranks
 recover in place, a step's values may be the garbage of an aborted collective (`soundness`). They
@@ -19,7 +19,7 @@ import os
 import socket
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -28,12 +28,15 @@ from typing import Any
 from msgspec.structs import asdict
 
 from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.run_files.rollbacks import read_record
 from everstep.elastic.run_files.speed import speed_scalars
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
+from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 from everstep.trainer.megatron_loop.base.interruption import Interruption
-from everstep.trainer.megatron_loop.metrics.logged_steps import LoggedSteps, Mark, Rows
+from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps, Mark, Rows
+from everstep.trainer.script.training_options import training_options
 
 PATIENCE_SECONDS = 2.0
 """The time that a snapshot waits for the logs to reach the disk. It does not wait at all while the
@@ -46,6 +49,24 @@ RECORD_FRAME_BYTES = 16
 """The size of the framing around each event in an event file: a length and two checksums."""
 
 
+def attempt_of(assignment: Assignment) -> Attempt:
+    """Return the attempt that a plan begins or continues."""
+    config, snapshots = assignment.config, assignment.snapshots
+    generation = assignment.plan.generation
+    first = 0
+    if snapshots.abandoned:
+        causes = (it for it in snapshots.rollbacks if it.generation == generation - 1)
+        first = 0 if any(cause.only_skips for cause in causes) else generation
+    elif config.checkpoint.is_on and not snapshots.holders:
+        # The run may have gone back while it was stopped, or in a job that logged nothing.
+        try:
+            first = read_record(config.checkpoint.location).went_back_in
+        except OSError:
+            first = generation
+    options = sorted(training_options(config.script.arguments).items())
+    return Attempt(generation, first, str(options))
+
+
 class Loggers:
     """This process's TensorBoard and W&B loggers. `folder` records what each iteration logged.
 
@@ -53,8 +74,14 @@ class Loggers:
     `interruption` if the process may outlive its plan.
     """
 
-    def __init__(self, folder: Path, interruption: Interruption | None = None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        interruption: Interruption | None = None,
+        find_attempt: Callable[[], Attempt] = Attempt,
+    ) -> None:
         self._folder, self._interruption = folder, interruption
+        self._find_attempt = find_attempt
         self._held: list[Call] = []
         """The calls of `wandb.log` for the newest step."""
         self._record: LoggedSteps | None = None
@@ -131,7 +158,7 @@ class Loggers:
         hooks.replace(wandb, "init", wrap(wandb.init, init))
 
     def begin(self, iteration: int) -> None:
-        """Make the TensorBoard and W&B logs end exactly at `iteration`, where training resumes."""
+        """Make this attempt's logs end exactly at `iteration`, where training resumes."""
         if self._writer is None and self._run is None:
             return
         self._iteration = iteration
@@ -140,10 +167,11 @@ class Loggers:
         with self._recording() as record:
             if record is None:
                 return
-            record.note(begins=iteration)
+            attempt = self._find_attempt()
+            record.note(begins=iteration, generation=attempt.generation, options=attempt.options)
             is_offline = self._run is not None and self._run.offline
             offline_files = record.offline_files() if is_offline else []
-            record.roll_back(iteration)
+            record.roll_back(iteration, attempt, self._event_file and self._event_file.parent)
             if self._run is None:
                 return
             # An offline run begins empty, so it gets the whole history.

@@ -13,10 +13,12 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from torch.utils.tensorboard import SummaryWriter
 
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
+from everstep.elastic.run_files.rollbacks import roll_back
+from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.metrics import loggers as module
-from everstep.trainer.megatron_loop.metrics.logged_steps import LoggedSteps
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers
+from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps
+from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
 
 
 class Service:
@@ -51,10 +53,21 @@ class Service:
         return wandb
 
 
-def train(folder: Path, service: Service, first: int, last: int, loss: float) -> Any:
+def train(
+    folder: Path,
+    service: Service,
+    first: int,
+    last: int,
+    loss: float,
+    attempt: Attempt | None = None,
+    curves: str = "curves",
+) -> Any:
     """A last rank that loads iteration `first`, and is killed after `last`."""
-    loggers, wandb = Loggers(folder / "record"), service.client()
-    writer = SummaryWriter(str(folder / "curves"), max_queue=1000)
+    loggers, wandb = (
+        Loggers(folder / "record", None, lambda: attempt or Attempt()),
+        service.client(),
+    )
+    writer = SummaryWriter(str(folder / curves), max_queue=1000)
     loggers.follow_tensorboard(writer)
     loggers.follow_wandb(wandb)
     wandb.init()
@@ -82,7 +95,7 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PATIENCE_SECONDS", 600.0)
 
 
-def test_each_iteration_is_there_once_after_restarts_and_a_rollback(tmp_path: Path) -> None:
+def test_each_iteration_is_there_once_after_recoveries_from_any_state(tmp_path: Path) -> None:
     service = Service()
     train(tmp_path, service, 50, 55, 1.0).upload(51)
     train(tmp_path, service, 54, 54, 2.0)
@@ -97,6 +110,47 @@ def test_each_iteration_is_there_once_after_restarts_and_a_rollback(tmp_path: Pa
     assert curve(tmp_path, "loss vs samples") == [(1000 * n, loss) for n, loss in expected]
     (run,) = service.runs.values()
     assert run == {n: {"loss": loss, "lr": 0.5} for n, loss in expected}
+
+
+def planned(save: Path, generation: int, *arguments: str, **fields: Any) -> Attempt:
+    """The attempt of a plan, which by default loads from disk and abandons nothing."""
+    assignment: Any = SimpleNamespace(
+        plan=SimpleNamespace(generation=generation),
+        snapshots=SimpleNamespace(**{"abandoned": 0, "holders": (), "rollbacks": ()} | fields),
+        config=SimpleNamespace(
+            checkpoint=SimpleNamespace(is_on=True, location=str(save)),
+            script=SimpleNamespace(arguments=arguments),
+        ),
+    )
+    return attempt_of(assignment)
+
+
+@pytest.mark.parametrize("how", ["in the plan", "while stopped", "other seed", "other folder"])
+def test_going_back_keeps_the_earlier_curves_through_later_recoveries(
+    tmp_path: Path, how: str
+) -> None:
+    train(tmp_path, Service(), 0, 4, 1.0, planned(tmp_path, 1))
+    train(tmp_path, Service(), 4, 6, 1.0, planned(tmp_path, 2))
+    earlier = {path: path.read_bytes() for path in (tmp_path / "curves").iterdir()}
+    if how == "while stopped":
+        roll_back(str(tmp_path), Range(2, 7), (), 3)
+        roll_back(str(tmp_path), None, (), 3)
+    flags = ["--seed=2"] if how == "other seed" else []
+    curves = "new/curves" if how == "other folder" else "curves"
+    back = planned(tmp_path, 3, *flags, abandoned=7 if how == "in the plan" else 0)
+    train(tmp_path, Service(), 2, 3, 2.0, back, curves)
+    train(tmp_path, Service(), 2, 4, 3.0, planned(tmp_path, 4, *flags, holders=(0,)), curves)
+    train(tmp_path, Service(), 3, 4, 4.0, planned(tmp_path, 5, *flags), curves)
+    assert {path: path.read_bytes() for path in earlier} == earlier
+    points = curve((tmp_path / curves).parent, "loss vs samples")
+    assert [point for point in points if point[1] > 1] == [(3000, 3.0), (4000, 4.0)]
+
+
+def test_skipping_one_batch_logs_no_iteration_twice(tmp_path: Path) -> None:
+    train(tmp_path, Service(), 0, 2, 1.0, planned(tmp_path, 1))
+    skip = SimpleNamespace(generation=1, only_skips=True)
+    train(tmp_path, Service(), 1, 2, 2.0, planned(tmp_path, 2, abandoned=3, rollbacks=[skip]))
+    assert curve(tmp_path, "loss vs samples") == [(1000, 1.0), (2000, 2.0)]
 
 
 def test_wandb_is_not_sent_a_redone_step_that_it_has(tmp_path: Path) -> None:
