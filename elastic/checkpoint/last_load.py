@@ -37,6 +37,10 @@ class LastLoad(msgspec.Struct, frozen=True):
     """The directory of the run's non-persistent checkpoints: absolute, or relative to --save."""
     in_load: int | None = None
     """The iteration that --load offered, by which a copy of it is recognized."""
+    options: dict[str, str] | None = None
+    """The command's skips, seed and hyperparameters, or None in a record of an earlier release."""
+    parallel_sizes: dict[str, int] = {}
+    """The sizes with which any snapshot since that load was taken."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

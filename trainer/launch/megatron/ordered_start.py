@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 from everstep.elastic.checkpoint.last_load import (
     LastLoad,
@@ -16,11 +17,13 @@ from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.megatron.orders import Order
+from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.megatron.orders import Order, new_options
 from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
 from everstep.trainer.launch.resume import (
     NotResumable,
 )
+from everstep.trainer.script.training_options import training_options
 
 
 def as_ordered(
@@ -111,3 +114,29 @@ def as_ordered_before(found: MegatronStart, last: LastLoad, config: RunConfig) -
             "Check that the storage is mounted."
         )
     return replace(found, iteration=iteration, source=source, checkpoint=None, is_ordered=True)
+
+
+def check_is_requeue(
+    found: MegatronStart, last: LastLoad, history: History, config: RunConfig, run_dir: Path
+) -> None:
+    """Raise NotResumable if a start that ignores --ckpt-step may be meant as another attempt."""
+    load, script = config.megatron.load, config.script
+    if load.step in (None, found.iteration) or last.options is None or found.earlier is None:
+        return
+    # The record may be from before or after an update. Repeating a command is never refused.
+    before = found.earlier.config.get("script", {})
+    known = [last.options, training_options(before.get("arguments", script.arguments))]
+    if history.update and "script.arguments" in history.update["settings"]:
+        known.append(training_options(history.update["settings"]["script.arguments"]))
+    is_resized = before.get("world_size") != script.world_size
+    new = new_options(training_options(script.arguments), known, is_resized=is_resized)
+    if not new:
+        return
+    go_back = "choose another --save and --run-dir"
+    if is_same_folder(load.folder, found.save) and not load.renumbers:
+        go_back = f"run `everstep rollback {run_dir} --to {load.step}`, and repeat this command"
+    raise NotResumable(
+        f"The command changes {', '.join(new)}, but still has --ckpt-step {load.step}, which "
+        f"applies only once. To try again from that checkpoint, {go_back}. To continue after "
+        f"iteration {found.iteration} with the new values, remove --ckpt-step."
+    )

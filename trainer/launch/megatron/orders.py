@@ -7,10 +7,12 @@ if a batch script may work it out anew for each job of a chain.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from everstep.elastic.checkpoint.last_load import LastLoad, LoadFlags
 from everstep.trainer.config.checkpoint_flags import SAVE
+from everstep.trainer.script.training_options import SKIPS_AND_SEED
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +63,18 @@ def order_since(
         follows_tracker = is_from_save and "--ckpt-step" not in flags
         return Order(tracker_was=tracker_was, is_repeated=follows_tracker)
     return Order(is_repeated=tracked in (None, last.tracked))
+
+
+def new_options(
+    now: Mapping[str, str], known: Sequence[Mapping[str, str]], *, is_resized: bool
+) -> list[str]:
+    """Name the `training_options` whose values are in none of the run's `known` commands."""
+    names = set(now).union(*known)
+    new = {name for name in names if all(each.get(name) != now.get(name) for each in known)}
+    if is_resized and "global_batch_size" in new:
+        # A batch script may scale the batch with its nodes, and the schedule with the batch.
+        new &= SKIPS_AND_SEED
+    return sorted(new)
 
 
 def _is_copy(flags: LoadFlags, last: LastLoad, tracked: int | None, in_load: int | None) -> bool:

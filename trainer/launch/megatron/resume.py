@@ -42,8 +42,13 @@ from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import value_of, with_settings
 from everstep.trainer.launch.megatron.history import History
-from everstep.trainer.launch.megatron.ordered_start import as_ordered, as_ordered_before
+from everstep.trainer.launch.megatron.ordered_start import (
+    as_ordered,
+    as_ordered_before,
+    check_is_requeue,
+)
 from everstep.trainer.launch.megatron.orders import Order, order_since
+from everstep.trainer.launch.megatron.resized_start import changed_sizes, without_snapshot
 from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
 from everstep.trainer.launch.resume import (
     NotResumable,
@@ -122,18 +127,25 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
         latest = _with_non_persistent(latest, load, history, last)
     # Agents write a snapshot there if Megatron cannot save a checkpoint, or not in time.
     written = newest_on_disk(save, history.has_snapshot) if save else None
-    if (order.changes or order.tracker_was) and (saved is not None or latest.checkpoint or written):
+    is_order = bool(order.changes or order.tracker_was)
+    is_newest = written is not None and written.step >= latest.iteration and not is_order
+    resized = changed_sizes(written, last, config) if written and last and is_newest else ""
+    if is_order and (saved is not None or latest.checkpoint or written):
         found = as_ordered(found, latest, order, config, history.first_iteration)
-    elif written is not None and written.step >= latest.iteration:
+    elif written and is_newest and not resized:
         source = written.folder_in(save)
         found = replace(latest, iteration=written.step + 1, source=source, snapshot_on_disk=written)
     elif latest.checkpoint:
         found = latest
     elif repeated and saved:
         found = as_ordered_before(found, repeated, config)
+    if written and resized:
+        found = without_snapshot(found, written, resized, load)
     if is_own:
         found = replace(found, notes=(*found.notes, *_unused_non_persistent(found, load)))
     resumes = bool(found.checkpoint or found.snapshot_on_disk)
+    if resumes and last and not is_order:
+        check_is_requeue(found, last, history, config, run_dir)
     if resumes:
         found = replace(found, notes=(*found.notes, *_unused_flags(config, last)))
     elif save and _other_save(found, run_dir) is None and not found.is_ordered:

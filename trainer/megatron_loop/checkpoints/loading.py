@@ -8,7 +8,12 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from everstep.elastic.checkpoint.last_load import LastLoad, read_last_load, write_last_load
+from everstep.elastic.checkpoint.last_load import (
+    LAST_LOAD,
+    LastLoad,
+    read_last_load,
+    write_last_load,
+)
 from everstep.elastic.checkpoint.megatron_tracker import (
     complete_iterations,
     folder_of,
@@ -21,6 +26,7 @@ from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checkpoint_flags import load_flags
 from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.parallel_sizes import parallel_sizes
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
@@ -28,6 +34,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, Megatron
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
 from everstep.trainer.script.torchrun_flags import how_to_skip
+from everstep.trainer.script.training_options import training_options
 
 T = TypeVar("T")
 
@@ -126,7 +133,11 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
         in_load = config.megatron.load.offered_iteration()
     if in_load is None and before is not None:
         in_load = before.in_load
-    record = LastLoad(flags, plan.generation, iteration, tracked, is_ordered, own, in_load)
+    options = training_options(config.script.arguments)
+    sizes = parallel_sizes(config)
+    record = LastLoad(
+        flags, plan.generation, iteration, tracked, is_ordered, own, in_load, options, sizes
+    )
     try:
         write_last_load(save, record)
     except OSError as error:
@@ -134,6 +145,10 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
         if assignment.snapshots.abandoned:
             raise
         print(f"WARNING: The next start may not notice changed loading flags: {error}")
+        if before is not None and before.parallel_sizes not in ({}, sizes):
+            # The next start would set this job's snapshot aside.
+            with suppress(OSError):
+                Path(save, LAST_LOAD).unlink()
 
 
 def _skips_of_rollbacks(assignment: Assignment) -> list[Range]:

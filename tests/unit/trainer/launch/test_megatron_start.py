@@ -4,6 +4,7 @@ The script's flags are given as the launcher has read them, so Megatron is not n
 """
 
 import asyncio
+import errno
 import json
 import os
 import shutil
@@ -11,7 +12,9 @@ import zipfile
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 import torch
 import yaml
@@ -41,11 +44,13 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.run_files.summary import summarize
-from everstep.elastic.snapshots.files import shard_name, shards_on_disk
+from everstep.elastic.snapshots.checksums import checksums_of
+from everstep.elastic.snapshots.files import shard_name, shards_on_disk, write_shard
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.file import ConfigError, load, overridden
+from everstep.trainer.config.parallel_sizes import unfollowed_changes
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import preflight
 from everstep.trainer.launch.loops import loop_of
@@ -53,7 +58,9 @@ from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.flags import Flags, job_settings, read_flags
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
+from everstep.trainer.megatron_loop.state.snapshot_layout import Index
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import snapshot
 
@@ -446,6 +453,165 @@ def test_an_order_is_not_repeated_after_a_snapshot_or_an_unreported_save(job):
     assert job.trains(step=10).plan.resume_step == 13
     saved_whole(job.save, 20)
     assert job.start(folder=job.save, step=10) == (20, True)
+
+
+def command(job, line):
+    job.script = Script(job.script.path, tuple(line.split()), job.script.world_size)
+
+
+def resize(job, tensor, replicas):
+    job.settings["parallel"] |= {"tensor": tensor, "replicas": replicas}
+    job.settings["script"]["world_size"] = tensor * replicas
+
+
+def forget_newer_fields(job):
+    record = json.loads((job.save / LAST_LOAD).read_text())
+    del record["options"], record["parallel_sizes"]
+    (job.save / LAST_LOAD).write_text(json.dumps(record))
+
+
+ATTEMPT = "--lr 1e-3 --iterations-to-skip 12 --global-batch-size 8 --seed 1"
+
+
+def goes_back(job, *iterations):
+    """The run returns to iteration 10 with the flags `ATTEMPT`."""
+    job.trains(10, 20)
+    command(job, ATTEMPT)
+    stage = job.trains(*iterations, step=10)
+    shutil.copy(job.folder / "job.yaml", job.run_dir / "config.yaml")
+    return stage
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+@pytest.mark.parametrize(
+    "change",
+    ["--iterations-to-skip 12 13", "--seed=2", "--clip-grad 0.5", "optimizer.adam_beta2=0.9"],
+)
+def test_another_attempt_with_a_spent_ckpt_step_is_refused(job, change, has_checkpoint):
+    stage = goes_back(job, *[30] * has_checkpoint)
+    job.has_snapshot(SnapshotId(stage.plan.generation, 32))
+    command(job, f"{ATTEMPT} {change}")
+    with pytest.raises(RunRefused, match=r"rollback \S+ --to 10`.* 33 .* remove --ckpt-step"):
+        job.prepare(folder=job.save, step=10)
+    assert job.prepare(folder=job.save).found.iteration == 33
+    forget_newer_fields(job)
+    assert job.prepare(folder=job.save, step=10).found.iteration == 33
+
+
+def test_another_attempt_starts_if_the_run_is_at_that_checkpoint(job):
+    stage = goes_back(job)
+    command(job, f"{ATTEMPT} --seed 2")
+    assert job.prepare(folder=job.save, step=10).found.iteration == 10
+    job.saves(stage, 30)
+    assert job.prepare(folder=saved(job.save, 10), step=10).found.iteration == 10
+
+
+@pytest.mark.parametrize(
+    ("change", "replicas"),
+    [
+        ("--exit-duration-in-mins 200 --exit-interval 50 --train-iters 100", 4),
+        ("/scratch/job7 --data-path /local/job7 --tensorboard-dir job7 --unknown-option 7", 4),
+        ("--lr=0.001", 4),
+        ("--micro-batch-size 2", 2),
+        ("--global-batch-size 4 --lr-warmup-iters 20", 2),
+    ],
+)
+def test_what_a_batch_script_works_out_anew_is_a_requeue(job, change, replicas):
+    goes_back(job, 30)
+    command(job, f"{ATTEMPT} {change}")
+    resize(job, 2, replicas)
+    assert job.start(folder=job.save, step=10) == (30, True)
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_the_commands_before_and_after_an_update_are_requeues(job, is_recorded):
+    goes_back(job, 30)
+    command(job, updated := f"{ATTEMPT} --clip-grad 0.5")
+    entry = {
+        "event": "update_applied",
+        "id": "u",
+        "settings": {"script.arguments": updated.split()},
+    }
+    with (job.run_dir / "journal.jsonl").open("a") as journal:
+        print(json.dumps(complete(entry)), file=journal)
+    if is_recorded:
+        record = json.loads((job.save / LAST_LOAD).read_text())
+        record["options"]["clip_grad"] = "0.5"
+        (job.save / LAST_LOAD).write_text(json.dumps(record))
+    for line in updated, ATTEMPT, f"{ATTEMPT} --exit-interval 50":
+        command(job, line)
+        assert job.start(folder=job.save, step=10) == (30, True)
+
+
+@pytest.mark.parametrize("is_from_torchrun", [False, True])
+def test_another_tp_size_sets_the_snapshot_aside_once_the_checkpoint_is_loaded(
+    job, is_from_torchrun
+):
+    if is_from_torchrun:
+        saved_whole(job.save, 20)
+        job.trains()
+        (job.run_dir / "steps.jsonl").write_text('{"step": 24}\n')
+    else:
+        job.trains(10, 20)
+    job.has_snapshot(written := SnapshotId(1, 24))
+    resize(job, 4, 2)
+    said = job.prepare(folder=job.save).found.describe(job.run_dir)
+    assert "TP from 2 to 4, so the job repeats 5 iterations" in said
+    job.controlled(runs=False, folder=job.save)
+    resize(job, 2, 2)
+    assert job.prepare(folder=job.save).found.iteration == 25, "with the earlier TP size"
+    resize(job, 4, 2)
+    stage = job.trains()
+    assert (
+        stage.plan.resume_step == 20 and (job.save / SKIPPED / Path(written.folder).name).is_dir()
+    )
+    job.has_snapshot(SnapshotId(stage.plan.generation, 22))
+    assert job.prepare(folder=job.save).found.iteration == 23
+
+
+@pytest.mark.parametrize("has_base", [False, True])
+def test_another_tp_size_is_refused_if_the_run_has_only_a_snapshot(job, has_base):
+    folder = saved(job.folder / "base", 5) if has_base else job.save
+    job.trains(folder=folder)
+    (job.run_dir / "steps.jsonl").write_text('{"step": 24}\n')
+    job.has_snapshot(SnapshotId(1, 24))
+    resize(job, 4, 2)
+    with pytest.raises(RunRefused, match=r"TP from 2 to 4, .* no checkpoint .* earlier sizes"):
+        job.prepare(folder=folder)
+    forget_newer_fields(job)
+    assert job.prepare(folder=folder).found.iteration == 25
+
+
+def test_a_snapshot_stays_if_a_full_disk_kept_its_sizes_from_being_recorded(job, monkeypatch):
+    job.trains(10)
+    resize(job, 4, 2)
+    monkeypatch.setattr(loading, "write_last_load", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+    job.has_snapshot(SnapshotId(job.trains().plan.generation, 14))
+    assert job.start(folder=job.save) == (15, True)
+
+
+@pytest.mark.parametrize(("position", "first"), [("rank 0", 10), ("pp 0 tp 0", 15)])
+def test_another_world_size_costs_only_a_snapshot_without_replicas(job, position, first):
+    job.trains(10)
+    index = msgspec.msgpack.encode(Index(position, msgspec.Raw(b"\x90"), b"", (), False))
+    path = Path(SnapshotId(1, 14).folder_in(str(job.save)), shard_name(0, 1, "token"))
+    buffer = memoryview(bytes(8))
+    write_shard(path, checksums_of(buffer, index), index, buffer)
+    assert job.start(folder=job.save) == (first, True)
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "changes"),
+    [
+        ({"CP": 2}, {"CP": 1}, ""),
+        ({"CP": 1}, {"CP": 2}, "CP from 1 to 2"),
+        ({"CP": 2, "EP": 2}, {"CP": 1, "EP": 2}, "CP from 2 to 1"),
+        ({"PP": 2, "EP": 2}, {"PP": 4, "EP": 1}, "PP from 2 to 4, EP from 2 to 1"),
+        ({}, {"EP": 2}, ""),
+    ],
+)
+def test_a_snapshot_follows_only_sizes_that_keep_each_ranks_weights(before, now, changes):
+    assert unfollowed_changes({"TP": 1} | before, {"TP": 1} | now) == changes
 
 
 def test_a_late_controller_does_not_repeat_an_order(job):

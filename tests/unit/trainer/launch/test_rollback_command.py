@@ -17,7 +17,7 @@ from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import RollbackRequested
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.lines import read_journal
-from everstep.elastic.run_files.rollbacks import RECORD
+from everstep.elastic.run_files.rollbacks import RECORD, read_record
 from everstep.elastic.run_files.run_dir import LOCK, write_missing
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.cli.main import app
@@ -26,7 +26,14 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.script.torchrun_flags import skip_flags
-from tests.unit.trainer.launch.test_megatron_start import WHOLE, job, saved  # noqa: F401
+from tests.unit.trainer.launch.test_megatron_start import (  # noqa: F401
+    ATTEMPT,
+    WHOLE,
+    command,
+    goes_back,
+    job,
+    saved,
+)
 
 
 def fill(save, iteration):
@@ -69,6 +76,21 @@ def test_a_rollback_holds_for_torchrun_and_for_a_new_run_directory(run):
     assert next_start(run) == (10, (Range(15, 17), Range(39, 40)))
     run.run_dir = run.folder / "new"
     assert next_start(run) == (10, (Range(15, 17), Range(39, 40)))
+
+
+def test_a_rollback_lets_a_refused_attempt_start_from_its_ckpt_step(job):  # noqa: F811
+    stage = goes_back(job)
+    stage.wait()
+    job.saves(stage, 30)
+    write_missing(job.run_dir, job.prepare(folder=job.save, step=10).run.inputs | {LOCK: b""})
+    fill(job.save, 10)
+    command(job, f"{ATTEMPT} --iterations-to-skip 12 13")
+    with pytest.raises(RunRefused, match="--to 10"):
+        job.prepare(folder=job.save, step=10)
+    rollback(job, "--to 10")
+    plan = job.trains(20, step=10).plan
+    assert (plan.resume_step, plan.generation) == (10, read_record(str(job.save)).went_back_in)
+    assert job.start(folder=job.save, step=10) == (20, True)
 
 
 def test_an_abandoned_iteration_that_torchrun_has_saved_again_is_loaded(run):
