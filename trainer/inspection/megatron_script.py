@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 import msgspec
 import torch
@@ -41,11 +41,12 @@ from everstep.trainer.megatron_loop.adapter import (
 )
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.facts import absolute_path, facts_of
-from everstep.trainer.megatron_loop.adapter.final_flags import parsed_flags
+from everstep.trainer.megatron_loop.adapter.library import parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
 from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
+from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
-from everstep.trainer.megatron_loop.adapter.stand_ins import find_gpu
+from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns, find_gpu
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
@@ -64,11 +65,21 @@ def read(question: bytes) -> Flags:
         question, type=tuple[Script, str | None, list[str]]
     )
     os.environ.update(variables_for_reading(script.world_size))
-    gpu = find_gpu(visible)
+    notes: list[str] = []
+    gpu = find_gpu(visible, notes)
     outcome, left = outcome_of(lambda process: _Read(script, gpu, process).run(*folders))
+    if isinstance(outcome, _FailedAfterAsking):
+        # Nothing can compute on the GPU, so a script that merely prefers one gets further without.
+        second, more = outcome_of(
+            lambda process: _Read(script, gpu, process, has_gpu=False).run(*folders)
+        )
+        has_hooks = isinstance(second, Flags) and "why_no_hooks" not in second.settings["megatron"]
+        outcome = second if has_hooks else outcome.answer
+        left += more
     if isinstance(outcome, ModelRefused):
         raise outcome
     flags: Flags = _after_death(script, outcome.code) if isinstance(outcome, Died) else outcome
+    flags.notes.extend(notes)
     if left:
         flags.notes.append(
             f"WARNING: Reading the script has created {', '.join(few([*map(str, left)]))}, "
@@ -87,6 +98,12 @@ def resume(kept: int) -> NoReturn:
     _Read.run(state)
 
 
+class _FailedAfterAsking(NamedTuple):
+    """The outcome of a script that has asked whether there is a GPU, and has then raised."""
+
+    answer: Flags | ModelRefused
+
+
 @dataclass(frozen=True)
 class _Read:
     """The read of a script, after so many `execs` by scripts that used these `files`."""
@@ -96,16 +113,19 @@ class _Read:
     process: ReadProcess
     execs: int = 0
     files: tuple[str, ...] = ()
+    has_gpu: bool = True
 
     def run(self, *folders: str) -> NoReturn:
         found, before = reading.Findings(), set(sys.modules)
         hooks.attach(grids := Grids())
+        stand_ins = StandIns(self.gpu, is_available=self.has_gpu)
 
         def files() -> tuple[str, ...]:
             return *self.files, self.script.path, *_imported_since(before)
 
         def end(outcome: Namespace | BaseException) -> NoReturn:
             answer: Flags | ModelRefused
+            may_blame_gpu = stand_ins.was_asked_for_gpu and bool(found.error)
             try:
                 if isinstance(outcome, BaseException):
                     raise outcome
@@ -115,7 +135,7 @@ class _Read:
                 found.error = found.error or _unseen_load(outcome)
             except BaseException as error:
                 answer = _after_error(self.script, error, found.notes)
-            self.process.end(answer, found.error)
+            self.process.end(_FailedAfterAsking(answer) if may_blame_gpu else answer, found.error)
 
         def follow(made: Exec | None) -> NoReturn:
             if made is None or made.script.module in _LAUNCHERS or self.execs == _MOST_EXECS:
@@ -129,7 +149,7 @@ class _Read:
             Path(folder).mkdir(parents=True, exist_ok=True)
         # `torch.save` opens its file in native code.
         intercept(torch.serialization, "_open_zipfile_writer", self.process.files.change)
-        reading.read(self.script, self.gpu, found, end)
+        reading.read(self.script, stand_ins, found, end)
 
     def _exec(self, made: Exec) -> NoReturn:
         kept = Connection(memfd_create("read"))
@@ -172,8 +192,9 @@ def _after_error(script: Script, error: BaseException, notes: list[str]) -> Flag
         return error
     if isinstance(error, NoHooks):
         why = str(error)
-    elif isinstance(error, AttributeError) and isinstance(error.obj, Namespace):
-        why = f"this Megatron has no args.{error.name}; {reading.NEWER_MEGATRON}"
+    elif bug := bug_in(error):
+        why = f"{bug.summary}; report that to everstep's developers"
+        notes.append(f"WARNING: This is a bug of everstep's, not of the script:\n{bug.traceback}")
     else:
         return refusal_for(error, f"Reading {script.path} raised:\n{users_traceback(error)}")
     flags, args = without_hooks(script, why), parsed_flags()

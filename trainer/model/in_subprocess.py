@@ -61,6 +61,8 @@ def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
         f"from everstep.trainer.inspection.model import main; main({function!r})"
     )
     cpu_only = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
+    # `torch.cuda.is_available` would otherwise start CUDA, and no fork could look at the real GPU.
+    cpu_only["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     environment = os.environ | cpu_only | snapshot.environment()
     ended = subprocess.run(
         [*wrapper, sys.executable, "-c", command],

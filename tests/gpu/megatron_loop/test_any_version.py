@@ -74,3 +74,21 @@ def test_a_job_survives_saves_that_fail_on_one_rank(tmp_path):
         transformer_engine=True,
     )
     check_saves(job, failed=[1, 2, 3, 4, 6], saved=[5, 6], untracked=[4])
+
+
+@pytest.mark.chaos
+def test_a_framework_that_has_copied_the_initialization_keeps_its_level(tmp_path):
+    for name in "training", "initialize":
+        source = (installed() / f"megatron/training/{name}.py").read_text()
+        source = source.replace("from . import", "from megatron.training import")
+        source = source.replace("from .", "from megatron.training.")
+        (tmp_path / f"own_{name}.py").write_text(source)
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import runpy, megatron.training, own_initialize, own_training\n"
+        "own_training.initialize_megatron = own_initialize.initialize_megatron\n"
+        "megatron.training.pretrain = own_training.pretrain\n"
+        f"runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
+    )
+    job = run_job(tmp_path, *FLAGS, script=script, options="--dry-run", transformer_engine=True)
+    assert "protection: " in job.run.output and "protection: restarts" not in job.run.output

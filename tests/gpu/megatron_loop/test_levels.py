@@ -65,3 +65,21 @@ def test_a_script_that_insists_on_a_gpu_keeps_its_level(tmp_path):
     said = dry_run(tmp_path, lines).output
     assert "protection: " in said and "protection: restarts" not in said
     assert "Each recovery waits" not in said
+
+
+def test_a_script_that_computes_on_a_gpu_only_if_there_is_one_keeps_its_level(tmp_path):
+    lines = "import torch\ntorch.zeros(1, device='cuda' if torch.cuda.is_available() else 'cpu')"
+    said = dry_run(tmp_path, lines).output
+    assert "protection: " in said and "protection: restarts" not in said
+
+
+def test_an_error_of_everstep_in_the_read_is_shown_as_such_and_costs_the_hooks(tmp_path):
+    lines = """
+def pretrain(*args, plain=megatron.training.pretrain, **kwargs):
+    del training.get_args().moe_use_upcycling
+    plain(*args, **kwargs)
+megatron.training.pretrain = pretrain
+"""
+    said = dry_run(tmp_path, lines).output
+    assert "protection: restarts" in said and "loop: megatron" in said
+    assert "a bug of everstep's" in said and "adapter/facts.py" in said

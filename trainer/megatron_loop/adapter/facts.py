@@ -34,7 +34,7 @@ from everstep.trainer.megatron_loop.adapter.nvlink_neighbors import neighbor_set
 from everstep.trainer.megatron_loop.adapter.reduced_tp import limits as guest_limits
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.limits import why_no_snapshots
-from everstep.trainer.megatron_loop.adapter.steps import skips
+from everstep.trainer.megatron_loop.adapter.steps import arguments, skips
 
 _NEWER_FLAGS: Final = (
     *("heterogeneous_layers_config_path", "experimental_attention_variant", "use_megatron_fsdp"),
@@ -62,7 +62,7 @@ def facts_of(
     renamed = {"hybrid_layer_pattern": getattr(args, "hybrid_override_pattern", None)}
     args = Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | vars(args))
     args = of_language_model(args, grids)
-    notes: list[str] = []
+    notes = arguments.remove_conflicts(args)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
     settings: dict[str, dict[str, Any]] = {
@@ -90,7 +90,7 @@ def ranks_together(args: Namespace) -> int:
     """
     tensor = args.tensor_model_parallel_size
     expert_tensor = args.expert_tensor_parallel_size or tensor
-    dense = getattr(args, "tensor_parallel_num_weight_shards", None) or tensor
+    dense = max(getattr(args, "tensor_parallel_num_weight_shards", None) or 1, tensor)
     experts = getattr(args, "expert_tensor_parallel_num_weight_shards", None) or expert_tensor
     instances = args.num_distributed_optimizer_instances
     # Validation has counted these shards twice: among the weight shards and in the context size.

@@ -6,21 +6,15 @@ of `set_global_variables`, whoever calls that. With Bridge, it is the end of the
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from collections.abc import Callable
-from dataclasses import fields
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.library import parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
-
-
-def parsed_flags() -> Namespace | None:
-    """Return the flags if the script has had Megatron validate them, without importing it."""
-    return getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
 
 
 class FinalFlags:
@@ -31,10 +25,10 @@ class FinalFlags:
         self._awaits_flags = False
 
     def pretrain(self, call: Call) -> Any:
-        args = parsed_flags()
+        args = parsed_flags(call)
         self._awaits_flags = args is None
         if args is not None:
-            self._report(_as_configured(args, call.arguments.get("cfg_container")))
+            self._report(_copy_of(args))
         return call()
 
     def set_global_variables(self, call: Call) -> Any:
@@ -42,7 +36,7 @@ class FinalFlags:
         args = parsed_flags()
         if self._awaits_flags and args is not None:
             self._awaits_flags = False
-            self._report(_as_configured(args, None))
+            self._report(_copy_of(args))
         return result
 
     def validate_bridge(self, call: Call) -> None:
@@ -61,9 +55,12 @@ FINAL_FLAGS: Final = Feature(
     inner_hooks={
         FinalFlags: {
             "pretrain": FinalFlags.pretrain,
-            # These matter up to 0.17.
-            "megatron.training.global_vars:set_global_variables?": FinalFlags.set_global_variables,
-            "megatron.training.initialize:set_global_variables?": FinalFlags.set_global_variables,
+            "megatron.training.global_vars:set_global_variables to 0.17": (
+                FinalFlags.set_global_variables
+            ),
+            "megatron.training.initialize:set_global_variables to 0.17": (
+                FinalFlags.set_global_variables
+            ),
         }
     },
 )
@@ -73,18 +70,11 @@ BRIDGE_FINAL_FLAGS: Final = Feature(
 )
 
 
-def _as_configured(args: Namespace, container: Any) -> Namespace:
-    """Return the flags, updated with the values that the script set in its config container.
-
-    Megatron uses the container's values from version 0.21 on.
-    """
+def _copy_of(args: Namespace) -> Namespace:
     from megatron.core import package_info
 
-    flags, version = dict(vars(args)), (package_info.MAJOR, package_info.MINOR)
-    if version >= (0, 21) and container is not None:
-        for section in (container.train, container.checkpoint):
-            names = {each.name for each in fields(section)} & flags.keys()
-            flags |= {name: getattr(section, name) for name in names}
+    flags = dict(vars(args))
+    version = package_info.MAJOR, package_info.MINOR
     if version >= (0, 20) and flags.get("freeze_all_layers"):
         # Megatron then loads only the weights.
         flags["finetune"] = True

@@ -6,13 +6,34 @@ that wraps them in the same way for both goes through `current()`.
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from typing import Any, ClassVar
 
+from everstep.trainer.megatron_loop.adapter.container import View
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 IN_CHECKPOINTING = ("ensure_directory_exists", "maybe_save_dataloader_state", "schedule_async_save")
 """The functions that both libraries call from their module `checkpointing`."""
+
+
+def _view_of(args: Namespace, received: Any = None) -> Namespace:
+    """Return `args` behind the container that `pretrain` has `received`, or else the global one.
+
+    Up to 0.20, Megatron has no global container, and trains by `args`.
+    """
+    variables = sys.modules.get("megatron.training.global_vars")
+    if variables is None or not hasattr(variables, "_GLOBAL_RUN_CONFIG"):
+        return args
+    config = received or variables._GLOBAL_RUN_CONFIG
+    return args if config is None else View(args, config)
+
+
+def parsed_flags(pretrain: Call | None = None) -> Namespace | None:
+    """Return the view of the flags if Megatron-LM has validated them, without importing it."""
+    args = getattr(sys.modules.get("megatron.training.global_vars"), "_GLOBAL_ARGS", None)
+    received = pretrain.arguments.get("cfg_container") if pretrain else None
+    return None if args is None else _view_of(args, received)
 
 
 class Library:
@@ -41,18 +62,19 @@ class Library:
         return int(self.arguments().curr_iteration if given is None else given)
 
     def arguments(self) -> Namespace:
-        """Return the job's flags."""
+        """Return the job's settings by the names of their flags, wherever Megatron keeps them."""
+        return _view_of(self.parsed_arguments())
+
+    def parsed_arguments(self) -> Namespace:
+        """Return Megatron's `args` itself, in which a script or a fork may keep its own values."""
         from megatron.training import get_args
 
         args: Namespace = get_args()
         return args
 
     def training_settings(self) -> list[Any]:
-        """Return the objects with flags such as --train-iters. Newer versions read the last."""
-        from megatron.training import training
-
-        run = getattr(training, "get_run_config", None)
-        return [self.arguments(), run().train] if run else [self.arguments()]
+        """Return the objects that have, and take, flags such as --train-iters."""
+        return [self.arguments()]
 
     def counters(self) -> Any:
         """Return Megatron's `args` or `TrainState`, whichever counts iterations and samples."""

@@ -70,7 +70,7 @@ def _attention(args: Namespace) -> dict[str, int]:
 
 
 def _is_untied(flags: dict[str, Any]) -> bool:
-    if flags.get("bridge"):
+    if flags.get("bridge") or "share_embeddings_and_output_weights" in flags:
         return not flags.get("share_embeddings_and_output_weights", True)
     return bool(flags.get("untie_embeddings_and_output_weights"))
 

@@ -20,7 +20,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
-from types import SimpleNamespace, TracebackType
+from types import TracebackType
 from typing import Any, Final, NoReturn
 
 import torch
@@ -39,9 +39,11 @@ from everstep.trainer.megatron_loop.adapter import (
 )
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.facts import ranks_together
-from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags, parsed_flags
+from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
+from everstep.trainer.megatron_loop.adapter.library import parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
 from everstep.trainer.megatron_loop.adapter.names import Name, in_module
+from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
@@ -84,11 +86,11 @@ End = Callable[[Namespace | BaseException], NoReturn]
 restarted, and ModelRefused if it cannot run at all."""
 
 
-def read(script: Script, gpu: SimpleNamespace, found: Findings, end: End) -> NoReturn:
+def read(script: Script, stand_ins: StandIns, found: Findings, end: End) -> NoReturn:
     """Run a script until its flags are known, fill in `found`, and call `end` on the spot."""
     os.environ.update({RUNNING: "1", "WANDB_MODE": "disabled"})
     around(ArgumentParser, "error", _reject_arguments)
-    _Reader(script, gpu, found, end).run()
+    _Reader(script, stand_ins, found, end).run()
 
 
 class _BadArguments(SystemExit):
@@ -108,9 +110,7 @@ def _outcome_after(
     """
     if isinstance(error, Called):
         return ModelRefused(f"{script.path} calls everstep.train, which needs --loop everstep.")
-    is_ours = traceback.extract_tb(error.__traceback__)[-1].filename == __file__
-    # If Megatron lacks a flag that a hook reads, that is no fault of the script.
-    if isinstance(error, ModelRefused | NoHooks) or (is_ours and isinstance(error, AttributeError)):
+    if isinstance(error, ModelRefused | NoHooks) or bug_in(error):
         return error
     if type(error) is SystemExit:
         if not (error.code or {"-h", "--help"} & {*script.arguments}):
@@ -168,12 +168,12 @@ def _precede_pretrain(frames: list[traceback.FrameSummary]) -> bool:
 class _Reader:
     """The hooks that stop the script when it calls `pretrain`."""
 
-    def __init__(self, script: Script, gpu: SimpleNamespace, found: Findings, end: End) -> None:
-        self.script, self.gpu, self.found, self._end = script, gpu, found, end
+    def __init__(self, script: Script, stand_ins: StandIns, found: Findings, end: End) -> None:
+        self.script, self.gpu, self.found, self._end = script, stand_ins.gpu, found, end
         self.notes = found.notes
         self.flags = FinalFlags(self.end)
         self._is_initializing = False
-        self.stand_ins, self.tripwires = StandIns(gpu), Tripwires(script.arguments, self.end)
+        self.stand_ins, self.tripwires = stand_ins, Tripwires(script.arguments, self.end)
         self._recording, self._process = ExitStack(), os.getpid()
 
     def run(self) -> NoReturn:
@@ -244,11 +244,14 @@ class _Reader:
         return result
 
     def validate_bridge(self, call: Call) -> NoReturn:
+        self.end(self.final(partial(self._validate_bridge, call)))
+
+    def _validate_bridge(self, call: Call) -> Namespace:
         self.found.supplied += bridge_config.switch_off_fusions(call.arguments["cfg"])
         # The script has got here, so what it missed does not excuse an invalid configuration.
         self.stand_ins.missed = ""
         set_world_size = partial(_set_world_size, self.script)
-        self.end(self.final(partial(bridge_config.validated, call, set_world_size, self.notes)))
+        return bridge_config.validated(call, set_world_size, self.notes)
 
     def pretrain(self, call: Call) -> Any:
         return self.final(partial(self._pretrain, call))
@@ -256,7 +259,10 @@ class _Reader:
     def _pretrain(self, call: Call) -> Any:
         if parsed_flags() is not None:
             # The call is never made, so nothing else would notice a script for another version.
-            Name.parse("pretrain").signature().bind(**call.arguments)
+            try:
+                Name.parse("pretrain").signature().bind(**call.arguments)
+            except TypeError as error:
+                raise TypeError(f"pretrain: {error}") from None
         return self.flags.pretrain(call)
 
     def initialize_megatron(self, call: Call) -> Any:
@@ -266,7 +272,6 @@ class _Reader:
         if parsed_flags() is not None or not hasattr(initialize, "set_global_variables"):
             self.tripwires.trip("has its own training loop")
         self._is_initializing = True
-        call.arguments["allow_no_cuda"] = True
         return call()
 
     def set_global_variables(self, call: Call) -> Any:
@@ -285,16 +290,16 @@ READING: Final = hooks.Feature(
         _Reader: {
             "megatron.training.arguments:parse_args": _Reader.parse,
             "megatron.training.arguments:validate_args(args)": _Reader.validate,
-            "megatron.training.arguments:parse_and_validate_args?": _Reader.final,
-            "megatron.training.initialize:init_persistent_async_worker?": _Reader.skip,
-            "megatron.training.global_vars:_set_tensorboard_writer?": _Reader.skip,
-            "megatron.training.global_vars:_set_wandb_writer?": _Reader.skip,
-            "megatron.training.global_vars:_set_one_logger?": _Reader.skip,
+            "megatron.training.arguments:parse_and_validate_args from 0.18": _Reader.final,
+            "megatron.training.initialize:init_persistent_async_worker from 0.13": _Reader.skip,
+            "megatron.training.global_vars:_set_tensorboard_writer from 0.13": _Reader.skip,
+            "megatron.training.global_vars:_set_wandb_writer from 0.13": _Reader.skip,
+            "megatron.training.global_vars:_set_one_logger from 0.13": _Reader.skip,
         }
     },
     uses=(
         "megatron.training.training:pretrain",
-        "megatron.training.initialize:initialize_megatron(allow_no_cuda)",
+        "megatron.training.initialize:initialize_megatron",
         *in_module(
             "megatron.core.num_microbatches_calculator",
             "_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
@@ -302,7 +307,7 @@ READING: Final = hooks.Feature(
             "reconfigure_num_microbatches_calculator(decrease_batch_size_if_needed)",
             "update_num_microbatches(consistency_check)",
         ),
-        *in_module("megatron.core.utils", "PkgVersion", "_te_version?"),
+        *in_module("megatron.core.utils", "PkgVersion", "_te_version from 0.13"),
         "megatron.training.global_vars:_GLOBAL_ARGS",
     ),
 )

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import linecache
 import os
-import re
 import sys
 from contextlib import suppress
 from functools import wraps
@@ -14,6 +12,7 @@ from typing import Any, Final
 
 import torch
 
+from everstep.health.formatting import gist
 from everstep.trainer.megatron_loop.adapter import imports, preloading
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.base.children import Child
@@ -30,34 +29,45 @@ _ASSUMED_GPU: Final = SimpleNamespace(
 """The GPU with which Megatron rejects the fewest flags. The ranks validate them again."""
 
 
-def find_gpu(visible: str | None) -> SimpleNamespace:
+def find_gpu(visible: str | None, notes: list[str]) -> SimpleNamespace:
     """Return the properties and the `count` of the GPUs with this CUDA_VISIBLE_DEVICES."""
 
     def ask(parent: Connection) -> None:
         preloading.set_variables({"CUDA_VISIBLE_DEVICES": visible})
-        with suppress(Exception):
+        try:
             gpu = torch.cuda.get_device_properties(0)
             found = {name: getattr(gpu, name) for name in dir(gpu) if not name.startswith("_")}
             plain = {name: it if isinstance(it, int) else str(it) for name, it in found.items()}
             parent.send(plain | {"count": torch.cuda.device_count()})
+        except Exception as error:
+            parent.send(gist(str(error)) if torch.cuda.device_count() else "")
 
     # The script's own process must not start the driver, and a broken GPU may hang it.
     child = Child(ask, ())
+    answer: dict[str, Any] | str = "its driver gave no answer"
     try:
-        if child.connection.poll(_DRIVER_SECONDS):
-            return SimpleNamespace(**child.connection.recv())
-    except EOFError:
-        pass
+        with suppress(EOFError):
+            if child.connection.poll(_DRIVER_SECONDS):
+                answer = child.connection.recv()
     finally:
         child.kill()
+    if isinstance(answer, dict):
+        return SimpleNamespace(**answer)
+    if answer:
+        notes.append(
+            f"WARNING: The script was read as if on an {_ASSUMED_GPU.name}, because the first GPU "
+            f"could not be queried ({answer}). Check it with nvidia-smi."
+        )
     return _ASSUMED_GPU
 
 
 class StandIns:
     """Patches torch for good. `missed` names what the script has asked for in vain, or is ""."""
 
-    def __init__(self, gpu: SimpleNamespace) -> None:
+    def __init__(self, gpu: SimpleNamespace, *, is_available: bool) -> None:
+        self.gpu = gpu
         self.missed = ""
+        self.was_asked_for_gpu = False
         vars(torch.cuda).update(
             get_device_properties=lambda device=None: gpu,
             get_device_capability=lambda device=None: (gpu.major, gpu.minor),
@@ -65,9 +75,8 @@ class StandIns:
             set_device=lambda device: None,
             synchronize=lambda device=None: None,
         )
-        # A script that merely prefers a GPU gets further without one.
-        self._answer_script("is_available", True, r"\b(assert|if not) ")
-        self._answer_script("device_count", gpu.count or 1, r"[%/] *torch|\bassert |\(\) *(<|!=)")
+        self._answer_script("is_available", is_available)
+        self._answer_script("device_count", gpu.count or 1, is_guess=not gpu.count)
         self._answer_script("current_device", 0)
         if not gpu.count:
             # Megatron requires this variable on the assumed GPU, but not on older ones.
@@ -87,8 +96,8 @@ class StandIns:
         call.arguments.update(backend="fake", world_size=size, rank=0, store=FakeStore())
         return call()
 
-    def _answer_script(self, name: str, answer: int, in_lines: str = "") -> None:
-        """Make a function of `torch.cuda` return `answer` to the script's lines with a pattern.
+    def _answer_script(self, name: str, answer: int, *, is_guess: bool = False) -> None:
+        """Make a function of `torch.cuda` return `answer` to the script.
 
         Libraries still see no GPU, or they would then load kernels.
         """
@@ -98,12 +107,15 @@ class StandIns:
         def answering() -> Any:
             caller = sys._getframe(1)
             file, module = caller.f_code.co_filename, str(caller.f_globals.get("__name__"))
+            if name == "is_available" and caller.f_code.co_name == "initialize_megatron":
+                # It insists on a GPU, as do its copies, but is stopped before it uses one.
+                return True
             if imports.is_library(module) or "-packages/" in file:
                 return plain()
-            if re.search(in_lines, linecache.getline(file, caller.f_lineno)):
-                return answer
-            self.missed = "a GPU"
-            return plain()
+            if is_guess:
+                self.missed = "a GPU"
+            self.was_asked_for_gpu |= name == "is_available"
+            return answer
 
         setattr(torch.cuda, name, answering)
 

@@ -117,9 +117,11 @@ def test_a_script_that_both_loops_refuse_changes_no_file():
     assert files() == before
 
 
-def test_gloo_groups_do_not_stop_the_read():
+def test_checks_for_a_gpu_and_gloo_groups_do_not_stop_the_read():
     source = """
 import torch.distributed as dist
+has_gpu, gpus = torch.cuda.is_available(), torch.cuda.device_count()
+assert has_gpu and gpus > 0
 dist.init_process_group("nccl", "env://")
 dist.broadcast_object_list(["name"], group=(group := dist.new_group(backend="gloo")))
 dist.monitored_barrier(group)
@@ -132,7 +134,7 @@ dist.monitored_barrier(group)
     [
         ("os._exit(3)", "ended with exit code 3"),
         ("sys.exit(0)", "ended without calling pretrain"),
-        ("gpus = torch.cuda.device_count()\n1 / gpus", "without a GPU"),
+        ("gpus = torch.cuda.device_count()\nassert gpus == 64", "without a GPU"),
         ("torch.distributed.init_process_group()\nassert False", "without its process group"),
         ("try: torch.zeros(1).cuda()\nexcept BaseException: sys.exit(1)", "without a GPU"),
         ("os.execvp('touch', ['touch', 'ran'])", "another process"),

@@ -17,6 +17,7 @@ from typing import Any, Final, NoReturn
 from everstep.trainer.config.run import MOST_STEPS
 from everstep.trainer.megatron_loop.adapter import installation
 from everstep.trainer.megatron_loop.adapter.bridge import mimo_config
+from everstep.trainer.megatron_loop.adapter.container import SECTIONS, Fields
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE_LOOP, when_imported
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps import arguments
@@ -25,16 +26,8 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 VALIDATE: Final = "runtime_config_update(cfg)"
 PRETRAIN_MIMO: Final = "megatron.bridge.training.pretrain_megatron_mimo"
-_SECTIONS: Final = ("rng", "dist", "optimizer", "ddp", "train", "validation", "checkpoint")
-"""The sections of Bridge's ConfigContainer whose fields are read as Megatron flags. If several have
-the same field, the last one wins."""
 LOGGERS: Final = ("tensorboard_dir", "wandb_project", "mlflow_experiment", "comet_project")
 """The fields of the section `logger` that each switch a logger on."""
-_RENAMED: Final = {
-    "num_experts": "num_moe_experts",
-    "swiglu": "gated_linear_unit",
-    "accumulate_allreduce_grads_in_fp32": "grad_reduce_in_fp32",
-}
 _RESTARTS: Final = {
     "ft": "enable_ft_package",
     "inprocess_restart": "enabled",
@@ -136,15 +129,11 @@ def flags_of(config: Any) -> Namespace:
     """Return Megatron-LM's flags for the same job. Flags that Bridge lacks keep their defaults."""
     from megatron.core.datasets.gpt_dataset import GPTDatasetConfig
 
-    flags = dict(default_flags())
-    for part in _parts(config):
-        flags |= {name: getattr(part, name, None) for name in _field_names(part)}
-    flags |= {flag: flags[name] for flag, name in _RENAMED.items() if name in flags}
+    flags = default_flags() | dict(fields_of(*_parts(config)))
     flags |= {
         "bridge": True,
         "peft": config.peft is not None,
         "group_query_attention": True,
-        "no_persist_layer_norm": not flags.get("persist_layer_norm"),
         "dataloader_type": getattr(config.dataset, "dataloader_type", None),
         # Bridge has this field, and ignores it.
         "step_batch_size_schedule": None,
@@ -160,17 +149,19 @@ def flags_of(config: Any) -> Namespace:
 
 def set_flags(config: Any, flags: dict[str, Any]) -> None:
     """Assign Megatron-LM's `flags` in every section of `config` that has a field for them."""
-    named = flags | {name: flags[flag] for flag, name in _RENAMED.items() if flag in flags}
-    for part in *_parts(config), config.logger, config.rerun_state_machine:
-        for name in named.keys() & _field_names(part):
-            setattr(part, name, named[name])
+    fields_of(*_parts(config), config.logger, config.rerun_state_machine).update(flags)
+
+
+def fields_of(*sections: Any) -> Fields:
+    """Return some sections of a configuration by the names of Megatron-LM's flags."""
+    return Fields([(section, _field_names(section)) for section in sections])
 
 
 def _parts(config: Any) -> list[Any]:
     inner = [getattr(config.model, "transformer", config.model)]
     if mimo_config.is_mimo(config):
         inner = [*mimo_config.language_parts(config)]
-    return [*(getattr(config, name) for name in _SECTIONS), *inner, config.model]
+    return [*(getattr(config, name) for name in SECTIONS), *inner, config.model]
 
 
 def _field_names(part: Any) -> set[str]:

@@ -65,6 +65,9 @@ class Bridge(library.Library):
         self._arguments = self._arguments or bridge_config.flags_of(self.state.cfg)
         return self._arguments
 
+    def parsed_arguments(self) -> Namespace:
+        return self.arguments()
+
     def training_settings(self) -> list[Any]:
         return [self.state.cfg.train]
 

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
+from everstep.trainer.megatron_loop.adapter.bridge.config import fields_of
 from everstep.trainer.megatron_loop.adapter.snapshots.optimizer_state import IS_RELOADED
-from everstep.trainer.megatron_loop.adapter.steps.loads import Folders
+from everstep.trainer.megatron_loop.adapter.steps.loads import FULL_LOAD, Folders
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 
@@ -65,8 +66,7 @@ class BridgeLoads:
             checkpoint.load = checkpoint.save
             # With a step, Bridge does not look at its non-persistent checkpoints.
             checkpoint.ckpt_step = None if self._folders.non_persistent else iteration
-            checkpoint.finetune = checkpoint.load_main_params_from_ckpt = False
-            checkpoint.load_optim = checkpoint.load_rng = True
+            fields_of(checkpoint).update(FULL_LOAD)
 
         self._edit = edit
         # Bridge would start from scratch if it did not see its tracker files.

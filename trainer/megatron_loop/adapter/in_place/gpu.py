@@ -13,6 +13,7 @@ import torch
 from torch.overrides import _get_current_function_mode_stack
 from torch.utils._python_dispatch import _get_current_dispatch_mode_stack
 
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_place
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
 from everstep.trainer.megatron_loop.base.errors import CannotStay
@@ -29,7 +30,7 @@ _SHARED_WITH_PEERS: Final = {
 def check_can_be_freed() -> None:
     """Raise CannotStay if the run has something on the GPU that only its process's end frees."""
     # The job file may be from a version of everstep that did not look at these flags.
-    args = globals_of(sys.modules.get("megatron.training.global_vars")).get("_GLOBAL_ARGS")
+    args = library.parsed_flags()
     if args is not None and (why := why_not_in_place(args)):
         raise CannotStay(why)
     if torch.autograd._profiler_enabled():

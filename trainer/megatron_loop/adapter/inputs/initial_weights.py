@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 
@@ -21,7 +22,7 @@ class InitialWeights:
     assignment: Assignment
 
     def validate(self, call: Call) -> Any:
-        self._restore(call.arguments["args"])
+        arguments.edit(call.arguments["args"], self._restore)
         return call()
 
     def validate_bridge(self, call: Call) -> Any:

@@ -6,6 +6,7 @@ evaluates or logs. It receives the weights of each step from the replicas at ful
 
 from __future__ import annotations
 
+from argparse import Namespace
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NoReturn, Protocol
@@ -17,6 +18,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
@@ -146,8 +148,8 @@ class GuestLoop:
         raise _Reduced
 
     def change_arguments(self, call: Call) -> Any:
-        validated, args = call(), vars(call.arguments["args"])
-        args.update({name: value for name, value in overrides(args).items() if name in args})
+        validated = call()
+        arguments.edit(call.arguments["args"], _override)
         return validated
 
     def without_optimizer(self, _: Call) -> None:
@@ -203,6 +205,11 @@ class GuestLoop:
             forward_only=False,
         )
         return reports
+
+
+def _override(args: Namespace) -> None:
+    flags = vars(args)
+    flags.update({name: value for name, value in overrides(flags).items() if name in flags})
 
 
 def overrides(args: dict[str, Any]) -> dict[str, Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -61,7 +62,10 @@ def _obstacles(chunk: Any) -> Iterator[str]:
         mask = getattr(module, "attn_mask_type", None) if name.endswith(".self_attention") else None
         if mask is not None and "causal" not in mask.name and chunk.config.sequence_parallel:
             yield f"{name} is not causal, so its tokens would attend to the padding of a sequence"
-    for flag, size in flags_of(sizes_of(library.current().arguments())).items():
+    # A guest pads the flags, so that everything that the script derives from them follows.
+    loop = library.current()
+    flags = Namespace(**vars(loop.arguments()) | vars(loop.parsed_arguments()))
+    for flag, size in flags_of(sizes_of(flags)).items():
         built = getattr(chunk.config, flag.replace("num_experts", "num_moe_experts"))
         if built != size and (size or built):
             yield f"the script builds its model with {flag} {built}, and the flags say {size}"
@@ -105,7 +109,7 @@ class Constants:
     def __init__(self, model: Sequence[Any]) -> None:
         from megatron.core.utils import get_model_config
 
-        args = library.current().arguments()
+        args = library.current().parsed_arguments()
         self._holders = {"args": vars(args), "config": vars(get_model_config(model[0]))}
         self._first = [
             (holder, name, value)

@@ -1,14 +1,15 @@
-"""Switches off the Megatron flags that would interfere with everstep's recovery.
+"""Edits Megatron-LM's flags, and switches off those that would interfere with everstep's recovery.
 
-No other flag is changed, and none of these flags affects the numerics.
+None of the flags that are switched off affects the numerics.
 """
 
 from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import sigterm
 
@@ -39,12 +40,36 @@ _LOCAL_CHECKPOINTS: Final[dict[str, Any]] = {
 }
 
 
+class Edits:
+    """The hook that repeats this plan's edits on the configuration that `pretrain` receives."""
+
+    changes: ClassVar[tuple[Callable[[Namespace], object], ...]] = ()
+
+    def pretrain(self, call: Call) -> Any:
+        flags = library.parsed_flags(call)
+        if flags is not None:
+            for change in self.changes:
+                change(flags)
+        return call()
+
+
+def edit(args: Namespace, change: Callable[[Namespace], object]) -> None:
+    """Change the flags from which the script builds its config container, and later that container.
+
+    The script may set any field in between. `change` must therefore do no harm if it runs twice.
+    """
+    change(args)
+    hooks.replace(Edits, "changes", (*Edits.changes, change))
+    hooks.attach(Edits())
+
+
 def parse(call: Call) -> Any:
     """Switch the flags off as they are parsed.
 
     Validation would be too late, because scripts set up --inprocess-restart before it.
     """
-    switch_off(args := call())
+    args = call()
+    edit(args, switch_off)
     return args
 
 
@@ -59,6 +84,11 @@ def switch_off(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str
     """
     if getattr(args, "exit_signal_handler", False):
         sigterm.exits_in_order.set()
+    return remove_conflicts(args, spell)
+
+
+def remove_conflicts(args: Namespace, spell: Callable[[str], str] = _flag) -> list[str]:
+    """Do what `switch_off` does to `args`, and leave this process as it is."""
     groups = dict(_SWITCHED_OFF)
     if getattr(args, "non_persistent_ckpt_type", None) in ("local", "in_memory"):
         groups["everstep keeps its own snapshots in host memory"] = _LOCAL_CHECKPOINTS

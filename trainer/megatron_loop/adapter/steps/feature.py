@@ -124,6 +124,7 @@ MEGATRON_LM: Final = Feature(
     inside=("load_checkpoint",),
     helpers=("num_floating_point_operations", "maybe_finalize_async_save"),
     inner_hooks={
+        arguments.Edits: {"pretrain": arguments.Edits.pretrain},
         MegatronLoads: {
             "setup_model_and_optimizer": MegatronLoads.load_without_flag,
             "megatron.training.checkpointing:load_checkpoint": MegatronLoads.load_directly,
@@ -135,6 +136,7 @@ MEGATRON_LM: Final = Feature(
         "save_checkpoint(iteration)",
         "save_checkpoint_and_time(iteration)",
         "megatron.training:get_args",
+        "megatron.training.global_vars:_GLOBAL_RUN_CONFIG from 0.21",
         "megatron.training.global_vars:get_tensorboard_writer",
         *in_module(
             "megatron.training.async_utils",

@@ -6,7 +6,7 @@ from argparse import Namespace
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
@@ -14,8 +14,14 @@ from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import StateChanged
+
+FULL_LOAD: Final = dict.fromkeys(
+    ("finetune", "load_main_params_from_ckpt", "no_load_optim", "no_load_rng"), False
+)
+"""The flags that load a checkpoint's full state. A script's defaults would replace None."""
 
 
 class Folders(NamedTuple):
@@ -52,8 +58,8 @@ class MegatronLoads:
         self._load: Callable[[Call], Any] = lambda call: call()
 
     def validate(self, call: Call) -> Any:
-        self._edit(args := call.arguments["args"])
-        _hide_empty_save_from_modelopt(args)
+        arguments.edit(call.arguments["args"], self._edit)
+        arguments.edit(call.arguments["args"], _hide_empty_save_from_modelopt)
         return call()
 
     def initialize(self, call: Call) -> Any:
@@ -119,14 +125,18 @@ class MegatronLoads:
 
         def edit(args: Namespace) -> None:
             args.moe_use_upcycling = False
+
+        def warn_and_restore(state: TrainingState) -> None:
+            args = library.current().arguments()
             if args.rank == 0 and getattr(args, "fim_data", None):
                 print(
                     "WARNING: With --fim-data, a snapshot lacks the data set's random state, as a "
                     "checkpoint does. Different spans are filled after this recovery.",
                     flush=True,
                 )
+            restore(state)
 
-        self._edit, self._restore = edit, restore
+        self._edit, self._restore = edit, warn_and_restore
 
     def load_checkpoint(self, iteration: int) -> None:
         """Make Megatron load the full state of `iteration` from --save, whatever the flags say."""
@@ -137,9 +147,7 @@ class MegatronLoads:
                 return
             self._folders = self._folders._replace(is_loaded=True)
             args.load, args.ckpt_step = self._folders.save, iteration
-            args.finetune = args.moe_use_upcycling = False
-            args.load_main_params_from_ckpt = False
-            args.no_load_optim = args.no_load_rng = None
+            vars(args).update(FULL_LOAD, moe_use_upcycling=False)
             args.pretrained_checkpoint = args.override_ckpt_iteration = None
 
         self._edit_own_loads(edit)
@@ -155,9 +163,9 @@ class MegatronLoads:
             from megatron.training.checkpointing import get_checkpoint_name
 
             override = getattr(args, "override_ckpt_iteration", None)
-            if args.finetune or args.ckpt_step or override is not None:
-                return
             save = self._folders.save or args.load
+            if not save or args.finetune or args.ckpt_step or override is not None:
+                return
             if Path(get_checkpoint_name(save, iteration, return_base_dir=True)).is_dir():
                 args.ckpt_step = iteration
             elif iteration == 0 and latest_iteration(save):
@@ -166,8 +174,7 @@ class MegatronLoads:
         self._edit_own_loads(edit)
 
     def _keep_folders(self) -> None:
-        for settings in _checkpoint_settings():
-            self._folders.keep_in(settings)
+        self._folders.keep_in(library.current().arguments())
 
     def _edit_own_loads(self, edit: Callable[[Namespace], None]) -> None:
         """Change how Megatron loads the job's own checkpoint, without affecting its other loads.
@@ -179,7 +186,10 @@ class MegatronLoads:
         edited: dict[str, Any] = {}
 
         def note_and_edit(args: Namespace) -> None:
-            given.update(ckpt_step=args.ckpt_step, pretrained_checkpoint=args.pretrained_checkpoint)
+            for name in "ckpt_step", "pretrained_checkpoint":
+                # The container has the edited value, unless the script has set its own.
+                if name not in edited or getattr(args, name) != edited[name]:
+                    given[name] = getattr(args, name)
             edit(args)
             edited.update({name: getattr(args, name) for name in given})
 
@@ -203,14 +213,6 @@ class MegatronLoads:
             return nullcontext()
         found = self._folders.non_persistent or -1
         return patch.object(checkpointing, "_get_non_persistent_iteration", lambda *_, **__: found)
-
-
-def _checkpoint_settings() -> list[Any]:
-    """Return the flags, and the config from which Megatron takes its folders from 0.21 on."""
-    from megatron.training import global_vars
-
-    config = getattr(getattr(global_vars, "_GLOBAL_RUN_CONFIG", None), "checkpoint", None)
-    return [library.current().arguments(), *filter(None, [config])]
 
 
 def _hide_empty_save_from_modelopt(args: Namespace) -> None:

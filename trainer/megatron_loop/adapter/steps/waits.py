@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 DEFAULT_SECONDS: Final = 600.0
@@ -30,7 +31,7 @@ class Waits:
         return result
 
     def read_flags(self, call: Call) -> Any:
-        self._read(call.arguments["args"])
+        arguments.edit(call.arguments["args"], self._read)
         return call()
 
     def read_bridge_config(self, call: Call) -> Any:

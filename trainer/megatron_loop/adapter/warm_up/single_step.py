@@ -10,6 +10,7 @@ import torch
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import unwinding
 from everstep.trainer.megatron_loop.base.errors import Interrupted
@@ -27,7 +28,7 @@ class SingleStep:
         self._refuse = refuse
 
     def validate(self, call: Call) -> Any:
-        _switch_off(call.arguments["args"])
+        arguments.edit(call.arguments["args"], _switch_off)
         return call()
 
     def validate_bridge(self, call: Call) -> None:

@@ -1,0 +1,17 @@
+"""With torch's CUDA build, a process that has started CUDA without GPUs can never see any."""
+
+import pytest
+
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.megatron.flags import read_flags
+
+
+def test_a_script_is_read_with_the_machines_own_gpu(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import argparse, torch\n"
+        "argparse.ArgumentParser().error(torch.cuda.get_device_properties(0).name)"
+    )
+    with pytest.raises(ModelRefused, match="H100"):
+        read_flags(Script(str(script), (), 1))
