@@ -4,7 +4,7 @@
 MEGATRON_AREAS := recoveries guests shrinking state operations
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run conformance combinations \
-	marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes simulation properties \
+	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes simulation properties \
 	own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
@@ -50,6 +50,9 @@ chaos-conformance: $(STAMP) conda-setup
 
 chaos-combinations: $(STAMP) conda-setup
 	$(CONFORMANCE) -m chaos -k combination
+
+chaos-next-megatron: $(STAMP) conda-setup
+	$(call conda-pytest) -s -m chaos tests/gpu/next_megatron
 
 # torch's CUDA build and NVIDIA's NCCL on stub GPUs, with a part for each version of torch.
 

@@ -26,6 +26,7 @@ collect_ignore = [
     "gpu/megatron_loop",
     "gpu/stock_megatron",
     "gpu/conformance",
+    "gpu/next_megatron",
     "gpu/real_nccl",
 ]
 

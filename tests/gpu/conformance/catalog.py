@@ -6,9 +6,13 @@ from tests.gpu.conformance.scenario import Start, scenario
 
 KILLED = Start(at={6: "kill"})
 CANCELLED = Start(at={4: "cancel"})
+SHRUNK = Start(at={5: "lose_gpu"})
 HALF = Start("--exit-interval 4")
 REJECTED = Start("--no-such-flag", fails=True)
 ROLLING = "--non-persistent-ckpt-type global --non-persistent-save-interval 3 --save-interval 4"
+TP2 = "--tensor-model-parallel-size 2"
+# Without dropout, one rank computes the same bits as two, since it adds the same two gradients.
+NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
 # The emulator cannot share a GPU's memory with another process.
 ASYNCHRONOUS = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
 
@@ -173,7 +177,6 @@ LOADING = {
     "a checkpoint is required and missing": scenario(
         Start("--exit-on-missing-checkpoint", fails=True), Start()
     ),
-    "a run resumes on more GPUs": scenario(HALF, Start(ranks=2, at={8: "kill"})),
     "a rollback skips iterations": scenario(
         HALF, Start("--iterations-to-skip 3 4", edit=go_back_to(2), at={8: "kill"})
     ),
@@ -256,4 +259,32 @@ HABITS = {
     ),
 }
 
-IN_CHAOS = BRIDGE | TWO_NODES | SIGNALS | EXITS | SAVING | LOADING | HABITS
+LAYOUTS = {
+    "a GPU is lost for good": scenario(SHRUNK, flags=NO_DROPOUT, ranks=2, intended="fewer_gpus"),
+    "a run resumes on more GPUs": scenario(HALF, Start(ranks=2, at={8: "kill"})),
+    "a run resumes with another TP size": scenario(HALF, Start(TP2, ranks=2, at={8: "kill"})),
+}
+
+OWN_STATE = {
+    "an external loader through a kill": scenario(KILLED, habits="has_an_external_loader"),
+    "a loader that only saves through a cancel and a kill": scenario(
+        CANCELLED,
+        Start(at={12: "kill"}),
+        habits="has_a_loader_that_only_saves",
+        flags="--train-iters 12",
+        snapshots=False,
+    ),
+    "going back keeps the earlier curves": scenario(
+        KILLED,
+        Start("--iterations-to-skip 3 --exit-interval 6", edit=go_back_to(2)),
+        habits="writes_tensorboard",
+    ),
+    "an optimizer reset in the container holds once": scenario(
+        HALF,
+        Start(edit=write("reset"), at={8: "kill"}, equivalent=Start(edit=write("reset"))),
+        habits="edits_its_container",
+        intended="orders_hold_once",
+    ),
+}
+
+IN_CHAOS = BRIDGE | TWO_NODES | SIGNALS | EXITS | SAVING | LOADING | HABITS | LAYOUTS | OWN_STATE

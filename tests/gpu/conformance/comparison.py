@@ -1,13 +1,12 @@
 """Plays a scenario under both launchers, and fails on any difference that is not intended."""
 
-import json
 import re
 from dataclasses import dataclass
 
 from tests.gpu.conformance import launchers
 from tests.gpu.conformance.edits import TRACKER
 from tests.gpu.conformance.intended import INTENDED
-from tests.gpu.conformance.observations import UNLOADABLE, output_of
+from tests.gpu.conformance.observations import UNLOADABLE, journal_of, output_of
 from tests.gpu.conformance.scenario import FLAGS, Scenario
 
 
@@ -66,7 +65,7 @@ class Difference:
 
 def differences(scenario, theirs, ours):
     saved_at_stops = {
-        number: _saved_iteration(seen)
+        number: saved_iteration(seen)
         for number, (start, seen) in enumerate(zip(scenario.history, ours, strict=True), 1)
         if start.fails or start.is_stopped
     }
@@ -78,7 +77,7 @@ def differences(scenario, theirs, ours):
     ]
 
 
-def _saved_iteration(seen):
+def saved_iteration(seen):
     snapshots = re.findall(r"saved/everstep/snapshot-(\d+)", str([*seen]))
     return max([int(seen.get(("tracker", TRACKER), 0)), *(int(step) + 1 for step in snapshots)])
 
@@ -112,11 +111,12 @@ def _check_reference(scenario, seen, folder):
 
 def _check_protection(scenario, folder):
     """It would be easy to agree with torchrun by doing no more than it does."""
-    journals = folder.glob("job/*/*/journal.jsonl")
-    entries = [json.loads(line) for path in journals for line in path.read_text().splitlines()]
+    entries = journal_of(folder / "job")
     if scenario.snapshot_interval > 1:
         assert any(folder.glob("start-1/no-snapshot-*")), "Every iteration got a snapshot."
     if scenario.in_place:
         assert any(each.get("kept_ranks") for each in entries)
-    if any("kill" in start.at.values() for start in scenario.history):
+    if any(start.loses_a_gpu for start in scenario.history):
+        assert not any(each["event"] == "waiting_for_devices" for each in entries)
+    if scenario.snapshots and any("kill" in start.at.values() for start in scenario.history):
         assert any(each["event"] == "snapshot_cost" for each in entries), "It took no snapshots."

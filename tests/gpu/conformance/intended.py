@@ -7,7 +7,7 @@ differently, none does: the scenario names the `equivalent` start under torchrun
 
 import re
 
-TRAINING = {"samples", "weights", "evaluated samples", "evaluated weights", "log"}
+TRAINING = {"samples", "weights", "evaluated samples", "evaluated weights", "log", "curve"}
 
 
 def own_files(it):
@@ -46,6 +46,15 @@ def more_is_saved(it):
     if it.kind == "file":
         return is_at_a_stop and it.name == "table" and it.ours.startswith(it.theirs)
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None
+
+
+def fewer_gpus(it):
+    """**A job [continues without a lost GPU](fewer-replicas.md)**, on the same samples. Its
+    checkpoints then have fewer files."""
+    if it.kind != "checkpoint" or not (it.is_loadable and isinstance(it.theirs, dict)):
+        return False
+    has_same_state = it.ours | {"file names": ""} == it.theirs | {"file names": ""}
+    return has_same_state and any(start.loses_a_gpu for start in it.history)
 
 
 def sigterm_saves_first(it):
@@ -145,6 +154,7 @@ def missing_switches(_):
 
 INTENDED = (
     more_is_saved,
+    fewer_gpus,
     sigterm_saves_first,
     substitutes,
     orders_hold_once,

@@ -4,13 +4,16 @@ import hashlib
 import json
 import os
 import re
+import sys
 import warnings
 from collections import Counter
 from pathlib import Path
+from unittest.mock import patch
 
 import torch
 from torch.distributed import checkpoint
 
+from tests.add_ons import add_on
 from tests.gpu.stock_megatron.results import saved_tensors
 
 LOGGED = (
@@ -48,6 +51,12 @@ def output_of(record):
     return "".join(path.read_text() for path in sorted(record.glob("node*.out")))
 
 
+def journal_of(job):
+    """Return the complete entries of everstep's journal, which may still be growing."""
+    texts = (path.read_text() for path in job.glob("*/*/journal.jsonl"))
+    return [json.loads(line) for text in texts for line in text.split("\n")[:-1]]
+
+
 def _log(record):
     output = output_of(record)
     found = (each for pattern in LOGGED for each in re.findall(pattern, output))
@@ -61,6 +70,9 @@ def _files(job):
             name = str(path.relative_to(job))
             if path.name == "__pycache__":
                 folders.remove(path.name)
+            elif name == "curves":
+                folders.remove(name)
+                seen |= _curves(path)
             elif re.fullmatch(r"iter_\d+", path.name) and path.is_dir():
                 folders.remove(path.name)
                 seen["checkpoint", name] = _load(path)
@@ -76,9 +88,25 @@ def _files(job):
     return seen
 
 
+def _curves(folder):
+    """Return each iteration's losses in TensorBoard, of which several attempts leave several."""
+    seen = {}
+    with patch.object(sys, "path", [*sys.path, str(add_on("optional"))]):
+        from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+
+        for path in folder.rglob("*tfevents*"):
+            for event in LegacyEventFileLoader(str(path)).Load():
+                for value in event.summary.value:
+                    if value.tag == "lm loss":
+                        seen.setdefault(("curve", event.step), set()).add(value.simple_value)
+    return seen
+
+
 def _load(folder):
     """Return digests of the checkpoint's weights and optimizer state."""
     try:
+        if loaders := sorted(folder.glob("mp_rank_*/train_dataloader_*.pt")):
+            return {it.name: torch.load(it) for it in loaders}
         if legacy := sorted(folder.glob("mp_rank_*/model_optim_rng.pt")):
             states = (torch.load(it, "cpu", weights_only=False)["model"] for it in legacy)
             tensors = (it for state in states for it in state.values() if torch.is_tensor(it))

@@ -35,6 +35,10 @@ class Start:
         return any(it.startswith(("cancel", "interrupt", "warn")) for it in self.at.values())
 
     @property
+    def loses_a_gpu(self):
+        return "lose_gpu" in self.at.values()
+
+    @property
     def may_go_back(self):
         return bool(self.edit) or "--ckpt-step" in self.flags or "load" in self.flags
 
@@ -50,6 +54,10 @@ class Scenario:
     """On each node, which has its own launcher."""
     spares: int = 0
     bridge: bool = False
+    megatron: str = ""
+    """A folder with another Megatron than the installed one."""
+    snapshots: bool = True
+    """Whether the job must take snapshots."""
     in_place: bool = False
     """Whether some rank must keep its process through a recovery."""
     snapshot_interval: int = 1

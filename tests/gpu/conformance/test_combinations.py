@@ -1,10 +1,11 @@
 """Seeded combinations of habits, flags, layouts and histories. Odd seeds space their snapshots."""
 
+from dataclasses import replace
 from random import Random
 
 import pytest
 
-from tests.gpu.conformance.catalog import ROLLING
+from tests.gpu.conformance.catalog import NO_DROPOUT, ROLLING, TP2
 from tests.gpu.conformance.comparison import check
 from tests.gpu.conformance.edits import go_back_to
 from tests.gpu.conformance.scenario import Start, scenario
@@ -22,9 +23,9 @@ HABITS = (
     "checks_its_gpu",
     "writes_through_native_code",
 )
+MEGATRON_LM_HABITS = ("writes_tensorboard", "edits_its_container")
 FLAGS = ("--save-interval 3", "--eval-interval 3", "--eval-iters 0")
 MEGATRON_LM_FLAGS = ("--bf16 --use-distributed-optimizer", "--save-retain-interval 6", ROLLING)
-BRIDGE_FLAGS = ("--most-recent-k 2",)
 ORDERS = (
     "",
     "--no-load-optim",
@@ -36,19 +37,56 @@ ORDERS = (
 
 def combination(seed):
     random = Random(seed)
-    bridge = random.random() < 0.15
+    kinds = [on_one_layout, with_an_external_loader, with_a_lost_gpu, with_other_sizes, on_bridge]
+    (kind,) = random.choices(kinds, [8, 3, 3, 4, 2])
+    chosen = kind(random)
+    habits = random.sample(HABITS, random.randint(1, 3))
+    if not chosen.bridge:
+        habits += [each for each in MEGATRON_LM_HABITS if random.random() < 0.3]
     flags = random.sample(FLAGS, random.randint(0, 2))
-    flags.append(random.choice(("", *(BRIDGE_FLAGS if bridge else MEGATRON_LM_FLAGS))))
-    (layout,) = random.choices([{}, {"ranks": 2}, {"nodes": 2}, {"spares": 1}], [14, 4, 1, 1])
-    if "ranks" in layout and not bridge and random.random() < 0.5:
-        flags.append("--tensor-model-parallel-size 2")
-    habits = " ".join(random.sample(HABITS, random.randint(1, 3)))
-    history = random_history(random)
-    if seed % 2:
-        layout["snapshot_interval"] = random.choice((3, 4, 100))
+    if seed % 2 and chosen.snapshots:
+        chosen = replace(chosen, snapshot_interval=random.choice((3, 4, 100)))
         # Every save brings a snapshot.
         flags.insert(0, f"--save-interval {random.choice((3, 6))}")
-    return scenario(*history, habits=habits, flags=" ".join(flags), bridge=bridge, **layout)
+    habits.append(chosen.habits)
+    return replace(chosen, habits=" ".join(habits), flags=" ".join([*flags, chosen.flags]))
+
+
+def on_one_layout(random):
+    flags = random.choice(("", *MEGATRON_LM_FLAGS))
+    layout = random_layout(random)
+    if "ranks" in layout and random.random() < 0.5:
+        flags += f" {TP2}"
+    return scenario(*random_history(random), flags=flags, **layout)
+
+
+def on_bridge(random):
+    flags = random.choice(("", "--most-recent-k 2"))
+    return scenario(*random_history(random), flags=flags, bridge=True, **random_layout(random))
+
+
+def with_an_external_loader(random):
+    restores = random.random() < 0.5
+    habits = "has_an_external_loader" if restores else "has_a_loader_that_only_saves"
+    history = random_history(random)
+    return scenario(*history, habits=habits, snapshots=restores, **random_layout(random))
+
+
+def with_a_lost_gpu(random):
+    loss = {random.randint(4, 6): "lose_gpu"}
+    history = random.choice([[Start(at=loss)], [Start("--exit-interval 7", at=loss), Start()]])
+    return scenario(*history, flags=NO_DROPOUT, ranks=2)
+
+
+def with_other_sizes(random):
+    first, second = random.sample([Start(), Start(ranks=2), Start(TP2, ranks=2)], 2)
+    if random.random() < 0.5:
+        return scenario(replace(first, at={7: "cut_power"}), second)
+    return scenario(replace(first, flags=f"{first.flags} --exit-interval 5"), second)
+
+
+def random_layout(random):
+    return random.choices([{}, {"ranks": 2}, {"nodes": 2}, {"spares": 1}], [14, 4, 1, 1])[0]
 
 
 def random_history(random):

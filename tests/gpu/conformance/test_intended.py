@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.gpu.conformance.catalog import CANCELLED, HALF, IN_CHAOS, IN_CI, KILLED
+from tests.gpu.conformance.catalog import CANCELLED, HALF, IN_CHAOS, IN_CI, KILLED, SHRUNK
 from tests.gpu.conformance.comparison import differences
 from tests.gpu.conformance.intended import INTENDED
 from tests.gpu.conformance.observations import UNLOADABLE
@@ -18,6 +18,7 @@ FAULTS = {
     "training ends early": ("last iteration", "", 8, 6),
     "other samples are trained": ("samples", 3, {1, 2}, {1, 3}),
     "an evaluation is left out": ("evaluated samples", 4, {1, 2}, None),
+    "a curve loses a point": ("curve", 3, {4.2}, None),
     "a failure looks like success": ("exit code", 0, 1, 0),
     "a good job halts": ("exit code", 0, 0, 3),
     "cleanup code runs early": ("handler", "finally on rank 0", 1, 2),
@@ -30,7 +31,7 @@ FAULTS = {
 @pytest.mark.parametrize("fault", FAULTS)
 def test_no_intended_difference_excuses_a_fault(fault):
     kind, name, theirs, ours = FAULTS[fault]
-    for start in Start(), KILLED, CANCELLED, HALF, Start(fails=True):
+    for start in Start(), KILLED, SHRUNK, CANCELLED, HALF, Start(fails=True):
         (found,) = differences(scenario(start), [{(kind, name): theirs}], [{(kind, name): ours}])
         assert not found.reasons, start
 

@@ -38,6 +38,21 @@ def kill(*_, **__):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def lose_gpu():
+    """The rank dies with its GPU. Under torchrun, which would give up, it is repaired at once."""
+    (probe.RECORD / f"hardware/@{torch.cuda.current_device()}.dead").touch()
+    kill()
+
+
+def regain_gpu():
+    """The GPU is repaired, and the rank waits until the launcher has noticed."""
+    dead = [*probe.RECORD.glob("hardware/*.dead")]
+    for path in dead:
+        path.unlink()
+    while dead and "EMULATED_HARDWARE" in os.environ and not (probe.RECORD / "regained").exists():
+        select.select([], [], [], 0.05)
+
+
 def raise_error():
     raise OSError(errno.EIO, "The data is away.")
 

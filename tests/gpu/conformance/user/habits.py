@@ -14,7 +14,9 @@ import tempfile
 import threading
 from contextlib import contextmanager
 from functools import partial
+from importlib import import_module
 from pathlib import Path
+from unittest.mock import patch
 
 import events
 import probe
@@ -337,4 +339,51 @@ def sets_an_alarm(train):
     """It has a time limit of its own, unless it is run by something that has one."""
     if signal.alarm(3600):
         ran("the warning of an earlier alarm")
+    train()
+
+
+def writes_tensorboard(train):
+    """It flushes in each iteration, or chance would decide which points a kill loses."""
+    from megatron.training import get_tensorboard_writer
+
+    # That folder also has transformers, which Megatron would take seconds to import.
+    with patch.object(sys, "path", [*sys.path, probe.ORDERS["tensorboard"]]):
+        import_module("torch.utils.tensorboard")
+
+    def flush(*_):
+        if writer := get_tensorboard_writer():
+            writer.flush()
+
+    sys.argv += ["--tensorboard-dir", "curves"]
+    before_forward.insert(0, flush)
+    train()
+
+
+def has_an_external_loader(train):
+    streams = import_module("streams")
+    streams.use(streams.RestorableStream)
+    train()
+
+
+def has_a_loader_that_only_saves(train):
+    streams = import_module("streams")
+    streams.use(streams.Stream)
+    train()
+
+
+def edits_its_container(train):
+    """It overrides its flags in the config container. A file `reset` asks for a new optimizer."""
+    from megatron.training import argument_utils
+
+    def edited(*args, plain=argument_utils.pretrain_cfg_container_from_args, **named):
+        config = plain(*args, **named)
+        config.checkpoint.save = config.checkpoint.load = "saved"
+        config.optimizer.clip_grad = 0.5
+        config.validation.eval_interval = 5
+        if Path("reset").exists():
+            config.checkpoint.load_optim = False
+        return config
+
+    sys.argv += ["--save", "unused", "--load", "unused"]
+    argument_utils.pretrain_cfg_container_from_args = edited
     train()
