@@ -275,7 +275,7 @@ OWN_STATE = {
         snapshots=False,
     ),
     "going back keeps the earlier curves": scenario(
-        KILLED,
+        Start("--exit-interval 7", at={6: "kill"}),
         Start("--iterations-to-skip 3 --exit-interval 6", edit=go_back_to(2)),
         habits="writes_tensorboard",
     ),

@@ -27,11 +27,13 @@ def serve(connection):
     """Answer each list of launches with their process ids, and then with their exit codes."""
     prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
     prctl(PR_SET_CHILD_SUBREAPER, 1)
+    gc.disable()
     with level().importing_before_fork():
         prepare()
         import_module("tests.gpu.stock_megatron.before_fork")
     import_module("torch.distributed.run")
     gc.freeze()
+    gc.enable()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     connection.send("ready")
     with suppress(EOFError):
