@@ -124,10 +124,11 @@ class Scaling:
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
         return state.replicas if is_chosen and not self.is_resized(shape) else None
 
-    def revert(self, reason: str, generation: int) -> list[Effect]:
-        """Record that the job returns to its previous size in `generation`."""
+    def revert(self, reason: str, generation: int, size: int = 0) -> list[Effect]:
+        """Record that the job returns to `size`, or else its previous one, in `generation`."""
         state, self.vacated = self._state, frozenset()
-        back = ScaleState(state.request, state.replicas, reason, state.replicas)
+        size = size or state.replicas
+        back = ScaleState(state.request, size, reason, size)
         return self._store(replace(back, returns_in=generation))
 
     def record_resize(self, shape: JobShape, now: float) -> None:

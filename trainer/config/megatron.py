@@ -193,9 +193,9 @@ class ModuleConfig(Settings):
 class MegatronConfig(Settings):
     """The settings of a job on Megatron's loop (docs/fewer-replicas.md).
 
-    You may set `protection`, `recovery`, `snapshots`, `max_snapshot_overhead`, `damaged_replicas`,
-    `network_gbps` and `resume_arguments`. `everstep megatron` derives the others from the script's
-    flags.
+    You may set `protection`, `recovery`, `snapshots`, `stateless_saves`, `max_snapshot_overhead`,
+    `damaged_replicas`, `network_gbps` and `resume_arguments`. `everstep megatron` derives the
+    others from the script's flags.
     """
 
     protection: Literal["auto", "restarts", "trusted"] = "auto"
@@ -222,6 +222,10 @@ class MegatronConfig(Settings):
 
     A planned restart waits up to 8 minutes for that checkpoint. Raise
     health.collective_timeout_seconds if a save takes longer."""
+    stateless_saves: bool = False
+    """Declare that a resume needs nothing of what your script adds to saving and loading, such as
+    an upload or an export (docs/forks.md). Its wrappers, callbacks and files then do not cost the
+    job its snapshots. All other checks stay on."""
     max_snapshot_overhead: Annotated[float, Field(gt=0, lt=1)] | Literal["auto"] | None = "auto"
     """How often the ranks take a snapshot. A failure repeats the steps since the last one. `auto`
     picks the interval that loses the least time, from the measured cost of a snapshot and the
@@ -293,7 +297,8 @@ class MegatronConfig(Settings):
     show no obstacle."""
     sign_of_trouble: Text | None = None
     """Reason to suspect that the script's checkpoints keep state that a snapshot would lack. The
-    job then takes no snapshots, unless megatron.protection is `trusted`."""
+    job then takes no snapshots, unless megatron.protection is `trusted`. With
+    megatron.stateless_saves, the ranks decide."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
     """Low estimate of the size of an in-memory snapshot in bytes, summed over all ranks. everstep
     uses it to check host memory before a job without `--save` starts. 0 skips that check, but the
@@ -312,7 +317,7 @@ class MegatronConfig(Settings):
         """
         if not (self.snapshots or self.why_no_hooks):
             return "megatron.snapshots is false"
-        sign = None if self.is_trusted else self.sign_of_trouble
+        sign = None if self.is_trusted or self.stateless_saves else self.sign_of_trouble
         return self.why_no_hooks or self.why_no_snapshots or sign or ""
 
     @property

@@ -587,6 +587,7 @@ class MegatronJob(Job):
         """Have the policy judge the latest plan, and halt or return to the old size if told to."""
         committed = max(state.step, self.committed)
         result = self.policy.judge(committed, now, self._in_place.error_in_leaving(now))
+        result += self._leave_wrong_size(now)
         decision = self.policy.decision
         if decision is None or self.ending is not None:
             return result
@@ -598,6 +599,18 @@ class MegatronJob(Job):
             self.shape = dataclasses.replace(self.shape, replicas=size)
             result += self.scaling.revert(reason, self.generation)
             self.resize(now)
+        return result
+
+    def _leave_wrong_size(self, now: float) -> list[Effect]:
+        """Return to the script's own size, if one that the job has scaled to fails a later step."""
+        why = self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
+        size = self.shape.scaling.first if self.shape.scaling else self.shape.replicas
+        is_wrong = why and self._checks.has_stopped and self.has_trained
+        if not is_wrong or size == self.shape.replicas or self.ending is not None:
+            return []
+        self.shape = dataclasses.replace(self.shape, replicas=size)
+        result = self.scaling.revert(why, self.generation, size)
+        self.resize(now)
         return result
 
     def _with_check(self, plan: Plan, state: State, situation: Situation, now: float) -> Plan:

@@ -58,13 +58,17 @@ class RecoveryChecks:
         return why_unusable(kind, self._verdicts.values())
 
     @property
+    def has_stopped(self) -> bool:
+        """Whether a check has stopped the ranks of the latest plan."""
+        return self._job.plan is not None and self._job.plan.generation == self._stopped_in
+
+    @property
     def why_new_processes(self) -> str:
         """The reason why the next plan may use no process that has run the script, or ""."""
         # Without snapshots, no step could be repeated to check such processes.
         if why := self.why_not(RecoveryKind.SAME_LAYOUT):
             return why
-        has_stopped = self._job.plan is not None and self._job.plan.generation == self._stopped_in
-        is_open = has_stopped or self._doubts_in_place
+        is_open = self.has_stopped or self._doubts_in_place
         return "new processes repeat a step that did not pass its check" if is_open else ""
 
     @property
@@ -79,10 +83,11 @@ class RecoveryChecks:
 
     def record(self, checked: RecoveryChecked) -> list[Effect]:
         """Record the verdicts of the latest plan's ranks, several of which report them."""
-        if checked.generation == self._reported_in:
+        own, *others = checked.verdicts
+        # A layout that has passed its check may still have wrong samples in a later step.
+        if checked.generation == (self._stopped_in if own.stops_ranks else self._reported_in):
             return []
         self._reported_in = generation = checked.generation
-        own, *others = checked.verdicts
         if own.stops_ranks:
             self._stopped_in, self._second_step = generation, checked.second_step
         if own.outcome in _SETTLED and self._job.plan is not None:

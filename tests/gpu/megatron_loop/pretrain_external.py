@@ -50,6 +50,12 @@ def own():
     return ReadingAhead(0), ReadingAhead(1), None
 
 
+def only_saved():
+    get_args().dataloader_save = "loader"
+    del ReadingAhead.restore_state
+    return ReadingAhead(0), None, None
+
+
 def stateless():
     return map(microbatch, torch.arange(1000).split(get_args().micro_batch_size)), None, None
 
@@ -104,7 +110,9 @@ def energon():
 
 
 def add_arguments(parser):
-    parser.add_argument("--loader", choices=["own", "stateless", "torchdata", "energon"])
+    parser.add_argument(
+        "--loader", choices=["own", "only_saved", "stateless", "torchdata", "energon"]
+    )
     parser.add_argument("--packages", help="the folder in which that loader is installed")
     parser.add_argument("--shards", help="Energon's data set")
     return pretrain_numbered.add_arguments(parser)

@@ -80,3 +80,12 @@ def test_a_loader_without_a_state_gets_a_warning_at_the_start(tmp_path):
     )
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert job.run.output.count("The external data loader has no state") == 1
+
+
+def test_a_loader_that_only_a_checkpoint_restores_gets_no_snapshots(tmp_path):
+    flags = "--loader only_saved --train-iters 3 --eval-iters 0 --save saved --save-interval 9"
+    job = run_job(tmp_path, SMALL, flags, gpus=1, **OPTIONS)
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    (entry,) = job.entries("no_snapshots")
+    assert "restore_state" in entry["reason"]
+    assert not job.entries("snapshot_cost")

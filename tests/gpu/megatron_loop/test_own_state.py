@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import TINY, check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+from tests.gpu.stock_megatron.oracle import FOCAL
 
 SCRIPT = Path(__file__).with_name("pretrain_own_state.py")
 FLAGS = SMALL, TUNED, LOCAL_LAYERS, "--eval-iters 0 --train-iters 8"
@@ -62,3 +63,37 @@ def test_a_script_that_wraps_loading_and_registers_nothing_gets_no_snapshots(sto
     job = recovered(tmp_path, SAVES, "100", patches=[register_nothing])
     assert "because the script changes load_checkpoint" in job.run.output
     check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True))
+
+
+SAVES_A_FILE = f"""
+import runpy, torch
+from megatron.training import training
+
+def decide(*args, plain=training.checkpoint_and_decide_exit, **named):
+    exits = plain(*args, **named)
+    if args[3] == 2:
+        torch.save(torch.ones(1), "saved/iter_0000002/average.pt")
+    return exits
+
+training.checkpoint_and_decide_exit = decide
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_file_in_a_checkpoint_costs_the_snapshots_unless_declared(tmp_path, is_declared):
+    script = tmp_path / "train.py"
+    script.write_text(SAVES_A_FILE)
+    job = run_job(
+        tmp_path,
+        *TINY,
+        f"{SAVES} 2 --train-iters 4",
+        gpus=1,
+        script=script,
+        faults=[kill(3, "optimizer", heal_at_step=0)],
+        settings=[f"megatron.stateless_saves={is_declared}"],
+    )
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert ("average.pt was saved with a checkpoint" in job.run.output) != is_declared
+    assert (job.entries("plan")[-1]["state_source"] == "checkpoint") != is_declared

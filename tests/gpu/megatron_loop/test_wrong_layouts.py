@@ -62,6 +62,43 @@ def test_half_a_batch_is_never_committed(tmp_path, flags, patches, reason):
     assert [line["step"] for line in job.run.steps] in ([0], [0, 1])
 
 
+def miss_the_full_size():
+    """As if Megatron had renamed the method from which it derives its microbatches."""
+    from everstep.trainer.megatron_loop.adapter.fewer_replicas.world import World
+
+    World.batch_parallel_size.__code__ = (lambda self, call: call()).__code__
+
+
+def miscount_iteration_5():
+    from megatron.training import training
+
+    from everstep.trainer.megatron_loop.adapter import library
+
+    def count(*args, plain=training._get_samples_seen_in_iteration):
+        return plain(*args) - (library.current().current_step() == 4)
+
+    training._get_samples_seen_in_iteration = count
+
+
+@pytest.mark.parametrize(
+    ("bug", "wrong_step", "reason"),
+    [(miss_the_full_size, 2, "trained on 8"), (miscount_iteration_5, 4, "counted 3")],
+)
+def test_wrong_samples_cost_the_layout_with_no_step_to_repeat(tmp_path, bug, wrong_step, reason):
+    job = run_with_guests(
+        tmp_path,
+        f"{JOB} --num-layers 1 --global-batch-size 4 --save saved --save-interval 2",
+        faults=[LOSS],
+        patches=[bug],
+        settings=["cluster.return_timeout_seconds=1"],
+    )
+    *_, last = (it for it in job.entries("recovery_checked") if it["kind"] != "in_place")
+    assert (last["kind"], last["outcome"]) == ("fewer_replicas", "mismatch"), job.run.output
+    assert f"iteration {wrong_step + 1} {reason} samples instead of 4" in last["reason"]
+    assert [line["step"] for line in job.run.steps] == [*range(wrong_step)]
+    assert max(tmp_path.glob("saved/iter_*")).name == f"iter_{wrong_step:07}"
+
+
 def double_the_gradients():
     from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import _Step
 

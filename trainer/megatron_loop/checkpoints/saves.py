@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
@@ -33,6 +34,7 @@ from everstep.trainer.megatron_loop.state.kept_checkpoints import (
     remove_partial_non_persistent,
     remove_repeated_non_persistent,
 )
+from everstep.trainer.megatron_loop.state.own_files import own_file
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
@@ -41,6 +43,8 @@ FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 60.0
 """The time between two attempts at a last save, which doubles."""
 TIDYING_SECONDS: Final = 30.0
 """How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
+LISTING_SECONDS: Final = 1.0
+"""How long training waits for storage to list a checkpoint. A later answer counts too."""
 MOST_REASON_CHARACTERS: Final = 500
 LATE: Final = "late"
 
@@ -67,6 +71,8 @@ class Saves:
         """The iterations of the script's saves that are neither complete nor replaced."""
         self.blocked_seconds: dict[int, float] = {}
         """The time for which each of these saves has blocked training."""
+        self.own_file: Path | None = None
+        """A file that the script has saved with a checkpoint. Only rank 0 looks for one."""
         self._failed: int | None = None
         self._outcome = LOST
         """What the save of the step `_failed` has left."""
@@ -103,6 +109,16 @@ class Saves:
         with self._watch.during(Activity.SAVING):
             is_there = self._assignment.rank == 0 and self._kept.is_newest_and_complete(step + 1)
             return bool(self._agree([SAVED] * is_there))
+
+    def look_for_own_file(self) -> None:
+        """Set `own_file` if the newest checkpoint has one."""
+        checkpoint = self._assignment.config.checkpoint
+
+        def look() -> None:
+            self.own_file = own_file(checkpoint.location, self.newest + 1) or self.own_file
+
+        if self._assignment.rank == 0 and checkpoint.is_on:
+            self._watch.interruption.wait(in_background(look, "listing"), seconds=LISTING_SECONDS)
 
     def has_failed(self, step: int) -> bool:
         """Wait for asynchronous saves, and return whether the latest save of `step` failed."""

@@ -1,7 +1,8 @@
 """A rank's part in the check of a recovery, which comes before Megatron logs or saves the step.
 
 `elastic.controller.megatron.recovery_checks` chooses the step, and
-`elastic.planning.megatron.verdicts` judges its result.
+`elastic.planning.megatron.verdicts` judges its result. On a changed layout, every other step must
+pass the `audit` of its samples too.
 """
 
 from __future__ import annotations
@@ -46,6 +47,8 @@ class RecoveryCheck:
         self._dispute: Dispute | None = None
         self._withheld: tuple[Verdict, ...] = ()
         """The verdicts on the disputed step, which wait for the second step."""
+        self._defect = ""
+        """What this rank's audit has found in the first step that failed it."""
         self._data = repeatability.TrainingData()
         if self._check is not None:
             self._data.find()
@@ -81,6 +84,29 @@ class RecoveryCheck:
         earlier = self._verdicts.get(check.kind) if check and check.has_other_layout else None
         if earlier and earlier.outcome is Outcome.RETRIED:
             repeatability.advance_generators()
+
+    def check_samples(self, step: int, counted: int) -> None:
+        """Give up the layout and never return, unless the step has had the plan's samples.
+
+        This takes no vote, since nothing is committed or saved without this rank's next ballot.
+        """
+        defect = audit.end_step(counted)
+        if self._defect or not defect:
+            return
+        self._defect = defect
+        assignment = self._assignment
+        check = self._check
+        if check is not None and (check.known is None or check.known.step <= step):
+            return  # All ranks judge this step together.
+        is_full = assignment.has_all_replicas and not assignment.plan.guests
+        if is_full or assignment.config.megatron.is_trusted:
+            print(f"WARNING: Training continues, although {defect.partition('; ')[0]}.")
+            return
+        kind = RecoveryKind.REDUCED_TP if assignment.plan.guests else RecoveryKind.FEWER_REPLICAS
+        verdicts = (Verdict(kind, Outcome.MISMATCH, defect),)
+        generation = assignment.plan.generation
+        self._link.send(RecoveryChecked(generation, assignment.spec.member, verdicts))
+        self._watch.await_end()
 
     def step_computed(
         self,
@@ -123,7 +149,7 @@ class RecoveryCheck:
 
     def _share(self, name: str, own_result: Callable[[], StepResult]) -> Evidence:
         """Share the last rank's result, and what any rank knows against it, among all ranks."""
-        ballot = [audit.problem()], lambda: msgspec.msgpack.encode(own_result())
+        ballot = [self._defect], lambda: msgspec.msgpack.encode(own_result())
         vote = self._votes.cast(name, *ballot).result()
         result = msgspec.msgpack.decode(vote.news, type=StepResult)
         return Evidence(result, repeatability.precision(), defect=max(vote.words))

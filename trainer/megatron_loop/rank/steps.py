@@ -32,7 +32,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
-from everstep.trainer.megatron_loop.adapter import features, hooks
+from everstep.trainer.megatron_loop.adapter import features, hooks, library
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.fsdp.shards import is_megatron_fsdp
@@ -138,6 +138,8 @@ class Steps:
         self._own = OwnState(self.do_without_snapshots)
         resources.callback(self._own.close)
         self._next_audit = 0
+        self._must_list = True
+        """Whether the newest complete checkpoint is yet to be searched for the script's files."""
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""
         if assignment.snapshots.restore is not None:
@@ -248,12 +250,30 @@ class Steps:
     def _audit(self) -> None:
         """Look for state beyond stock Megatron's, much of which exists only after a step."""
         self._own.find(self._state.additions())
-        if why := self._state.why_incomplete():
+        why = self._state.why_incomplete()
+        if not (why or self._assignment.config.megatron.stateless_saves):
+            why = audit.why_not_by_script(
+                library.current().arguments(), self._loop._train_arguments.get("callback_manager")
+            )
+        if why:
             self.do_without_snapshots(why)
         # Other state appears after a warm-up, or after the overflows of float16.
         self._next_audit = self._done + max(
             AUDIT_STEPS, self._done - self._assignment.plan.resume_step
         )
+
+    def _observe(self, step: int) -> None:
+        """Look at the script's files and loaders, before `step` gets a snapshot."""
+        is_stateless = self._assignment.config.megatron.stateless_saves
+        # Other ranks, later hooks and asynchronous saves may write after the step of the save.
+        if not is_stateless and (self._must_list or self._saves.newest == step):
+            self._must_list = False
+            self._saves.look_for_own_file()
+        why = audit.why_not_by_file(self._saves.own_file)
+        if not why and self._state.loaders.lacks_savable_position:
+            why = audit.why_not_by_loader(library.current().arguments())
+        if why:
+            self.do_without_snapshots(why)
 
     def _check_megatron(self) -> None:
         """Do without snapshots if this node's Megatron lacks what they need."""
@@ -299,6 +319,7 @@ class Steps:
     def step_logged(self, step: int, logged: Logged) -> None:
         """Queue a step's metrics, to be reported once a failure can no longer undo the step."""
         self._interruption.check()
+        self._check.check_samples(step, len(logged.samples))
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._schedule.cost.add_step(done.compute_seconds)
@@ -354,6 +375,8 @@ class Steps:
         agreed = self._count_vote()
         if self._snapshots.are_on and (step >= self._next_audit or self._saves.newest == step):
             self._audit()
+        if self._snapshots.are_on:
+            self._observe(step)
         if PAUSE in agreed and not (is_last or EXIT in agreed):
             # Either may turn snapshots off, and the pause then needs a checkpoint.
             self.commit_pending()
@@ -596,6 +619,7 @@ class Steps:
         self._exchange_metrics(f"checkpoint {newest} after vote {self._votes_cast}")
         self._report(newest, is_saved=True)
         self._saves.report_finalized()
+        self._must_list = True
 
     def _exchange_metrics(self, name: str) -> None:
         if self._vote is not None:

@@ -37,6 +37,10 @@ def write(value): Path("file").write_text(str(value))
 def advance():
     global phase
     phase = "second"
+KEEP, MILESTONES, LOSSES, TOKENS = 3, (100, 200), [], 0
+def count():
+    global TOKENS
+    TOKENS += 1
 """
 
 
@@ -80,6 +84,8 @@ def loading(body):
         saving("with open('saves', 'a') as file: print(iteration, file=file)"),
         saving("subprocess.run(['upload', get_args().save, BUCKET, os.environ['USER']])"),
         saving("for old in sorted(Path(get_args().save).glob('*'))[:-2]: shutil.rmtree(old)"),
+        saving("for old in sorted(Path(get_args().save).glob('*'))[:-KEEP]: shutil.rmtree(old)"),
+        saving("if iteration in MILESTONES: shutil.copytree(get_args().save, BUCKET)"),
         loading("print_rank_0(f'loaded {step}')"),
         loading("try: pass\nexcept KeyError as error:\n if str(error): return 0, 0\n raise"),
         ("save_checkpoint", "save_checkpoint = lambda *given: plain(*given)"),
@@ -97,6 +103,8 @@ def test_a_wrapper_without_state_is_accepted(judge, wrapper):
     [
         saving("write(seen)"),
         saving("write(phase)"),
+        saving("write(TOKENS)"),
+        saving("write(LOSSES)"),
         saving("write(model[0].calls)"),
         saving("write(get_args().tokens)"),
         saving("write(random.getstate())"),

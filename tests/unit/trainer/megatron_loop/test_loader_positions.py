@@ -145,3 +145,18 @@ def test_the_state_of_another_number_of_ranks_is_not_restored(capsys):
     start(loader := Shuffling(), loaders.positions() | {"ranks": 4})
     assert not loader.left
     assert "state was saved with 4 ranks" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("methods", "is_lost"),
+    [
+        ({}, False),
+        ({"save_state": int, "restore_state": int}, False),
+        ({"save_state": int}, True),
+        ({"save_state": object, "restore_state": int}, True),
+    ],
+)
+def test_a_position_that_only_a_checkpoint_keeps_is_noticed(methods, is_lost):
+    loaders, batches = start(type("Loader", (), {"__next__": int, **methods})())
+    next(batches)
+    assert loaders.lacks_savable_position == is_lost

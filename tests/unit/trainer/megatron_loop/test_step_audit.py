@@ -1,4 +1,4 @@
-"""The counts of a first step on fewer replicas show whether it had its share of the batch."""
+"""The counts of a step on fewer replicas show whether it had its share of the batch."""
 
 import sys
 from dataclasses import replace
@@ -13,7 +13,12 @@ from everstep.trainer.megatron_loop.adapter.wrapping import wrap
 
 RIGHT = audit.Audit(
     counts_batches=True,
-    has_begun=True,
+    has_run=True,
+    step=5,
+    planned=8,
+    trained=8,
+    dealt={5: 8, 6: 16},
+    checks_count=True,
     must_read=True,
     real=3,
     padded=4,
@@ -29,7 +34,12 @@ def test_a_job_at_its_original_size_has_no_problem():
 
 @pytest.mark.parametrize(
     "changed",
-    [{}, {"must_read": False, "batches": {}}, {"counts_batches": False, "batches": {1: 8}}],
+    [
+        {},
+        {"must_read": False, "batches": {}, "dealt": {}},
+        {"checks_count": False, "counted": 13},
+        {"counts_batches": False, "batches": {1: 8}},
+    ],
 )
 def test_a_right_step_has_no_problem(changed):
     assert not list(replace(RIGHT, **changed).problems())
@@ -38,16 +48,26 @@ def test_a_right_step_has_no_problem(changed):
 @pytest.mark.parametrize(
     ("changed", "said"),
     [
-        ({"has_begun": False}, "bypassed the schedule"),
+        ({"has_run": False}, "bypassed the schedule"),
         ({"ran": [4, 2]}, "ran 2 times in a step of 3 real and 1 dummy microbatches"),
         ({"batches": {1: 8}}, "read 8 batches"),
         ({"batches": {}}, "read 0 batches"),
+        ({"trained": 16}, "iteration 6 trained on 16 samples instead of 8"),
+        ({"dealt": {5: 4}}, "read 4 samples"),
+        ({"dealt": {}}, "bypassed the sampler"),
+        ({"counted": 4}, "counted 4 samples"),
         ({"has_weighted": False}, "weights the losses itself"),
     ],
 )
 def test_the_problem_says_what_differs(monkeypatch, changed, said):
     monkeypatch.setattr(audit, "current", replace(RIGHT, **changed))
     assert said in audit.problem()
+
+
+def test_a_step_does_not_pass_on_the_counts_of_the_one_before(monkeypatch):
+    monkeypatch.setattr(audit, "current", replace(RIGHT))
+    assert audit.end_step(8) == ""
+    assert "bypassed the schedule" in audit.end_step(8)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from typing import Any
 
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.library import bridge
-from everstep.trainer.megatron_loop.adapter.fewer_replicas import cuda_graphs, rank_capacity
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, cuda_graphs, rank_capacity
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -145,7 +145,8 @@ class DealtSampler:
         return len(self._sampler)
 
     def __iter__(self) -> Batches:
-        dealt = self.replicas.deal([self._microbatches()], repeat(self._count))
+        note = partial(audit.note_dealt, self._sampler.micro_batch_size)
+        dealt = self.replicas.deal([self._microbatches()], repeat(self._count), note)
         if self._kind != "batch":
             return dealt
         # This kind of loader collates a replica's whole local batch, and splits it afterwards.

@@ -1,7 +1,7 @@
-"""Checks that a script's first step on fewer replicas runs its share of the global batch.
+"""Checks that each step on a changed layout reads, runs and counts its share of the global batch.
 
-Unlike a comparison of losses, these counts are not blinded by dropout or rounding. They are kept on
-the host, and launch nothing.
+Unlike a comparison of losses, these counts need no earlier result, and are not blinded by dropout
+or rounding. They are kept on the host, and launch nothing.
 """
 
 from __future__ import annotations
@@ -33,22 +33,38 @@ current: Audit | None = None
 
 
 def problem() -> str:
-    """Return why this rank's first step of the plan was not its share of the full job's, or "".
+    """Return why this rank's latest step was not its share of the full job's, or "".
 
     Call this after that step. At the job's original size, the answer is always "".
     """
     return next(current.problems(), "") if current else ""
 
 
+def end_step(counted: int) -> str:
+    """Return `problem` for a step that has added `counted` to Megatron's consumed samples."""
+    if current is None:
+        return ""
+    current.counted = counted
+    found = problem()
+    current.has_run = False
+    return found
+
+
+def note_dealt(micro_batch_size: int, step: int, microbatches: int) -> None:
+    """Record how far a training sampler advances for `step`, which may be far ahead."""
+    if current is not None:
+        current.dealt[step] = microbatches * micro_batch_size
+
+
 @dataclass
 class Audit:
-    """What a rank should do in its first training step, and what it did.
+    """What a rank should do in its latest training step, and what it did.
 
     `counts_batches` is true if each microbatch must be one batch of a loader that Megatron built.
     """
 
     counts_batches: bool
-    has_begun: bool = False
+    has_run: bool = False
     must_read: bool = False
     """Whether this rank needs data. Others may get theirs from it, or need none."""
     real: int = 0
@@ -58,6 +74,16 @@ class Audit:
     """The calls of `forward_step` for each model chunk."""
     batches: Counter[int] = field(default_factory=Counter)
     """The batches that were read from each iterator."""
+    step: int = 0
+    planned: int = 0
+    """The samples that the plan gives to all replicas together."""
+    trained: int = 0
+    """The samples of which this rank has run its share."""
+    dealt: dict[int, int] = field(default_factory=dict)
+    """The samples by which this rank's sampler advances, for this step and those read ahead."""
+    counted: int | None = None
+    checks_count: bool = False
+    """Whether this rank has the losses, and so knows that the script reports no count itself."""
     has_weighted: bool = False
     collective: str = ""
     """A collective among replicas on whose result the loss or its number of tokens depends."""
@@ -66,7 +92,7 @@ class Audit:
 
     def problems(self) -> Iterator[str]:
         """Yield each difference between the two, as a clause."""
-        if not self.has_begun:
+        if not self.has_run:
             yield (
                 "the training step bypassed the schedule that runs the microbatches of lost "
                 "replicas; let train_step call the forward_backward_func that it is given"
@@ -83,6 +109,7 @@ class Audit:
                 f"forward_step read {batches} batches from Megatron's data iterator for "
                 f"{self.padded} microbatches; let it read one for each"
             )
+        yield from self._other_samples()
         if not self.has_weighted:
             yield (
                 "the schedule weights the losses itself, by a number of microbatches that has "
@@ -94,6 +121,24 @@ class Audit:
                 "microbatches together, and its loss or tokens depend on the result; return the "
                 "local sum and count, and use --calculate-per-token-loss"
             )
+
+    def _other_samples(self) -> Iterator[str]:
+        if self.must_read and not self.dealt:
+            yield (
+                "the training data bypassed the sampler that divides the batch; let Megatron's "
+                "build_train_valid_test_data_loaders build its loader"
+            )
+        found = {
+            "trained on": self.trained,
+            "read": self.dealt.get(self.step),
+            "counted": self.counted if self.checks_count else None,
+        }
+        for verb, samples in found.items():
+            if samples not in (None, self.planned):
+                yield (
+                    f"iteration {self.step + 1} {verb} {samples} samples instead of "
+                    f"{self.planned}; use a tested Megatron, and set the batch size before pretrain"
+                )
 
     def watch_loss(self, loss_function: Callable[..., Any], *given: Any, **named: Any) -> Any:
         """Call the script's loss function, and note any collective that reaches its gradient."""

@@ -9,7 +9,7 @@ early or late, and the next one begins where it has ended.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from typing import NamedTuple, TypeVar
@@ -103,12 +103,13 @@ class Replicas:
     """The number of the training step, counted from 0."""
     consumed: int = 0
     """The samples of all earlier steps."""
+    is_evaluating: bool = False
 
     @property
     def evaluating(self) -> Replicas:
         """The division in an evaluation, which guests skip and which defers nothing."""
         group = (self.plan.catch_up_fit or self.plan.fit).group
-        return replace(self, plan=BatchPlan(fit=Fit(group=group)))
+        return replace(self, plan=BatchPlan(fit=Fit(group=group)), is_evaluating=True)
 
     @property
     def skipping(self) -> Replicas:
@@ -147,13 +148,16 @@ class Replicas:
         return self.interleaving(full_count).padded(max(1, needed))
 
     def deal(
-        self, loaders: Sequence[Iterator[Microbatch]], full_counts: Iterable[int]
+        self,
+        loaders: Sequence[Iterator[Microbatch]],
+        full_counts: Iterable[int],
+        note: Callable[[int, int], None] | None = None,
     ) -> Iterator[Microbatch]:
         """Yield this replica's microbatches from `step` on, padded with dummy microbatches.
 
         The `loaders` are asked in turn, like those of the job's original replicas. A dummy
         microbatch is a copy of a real one from the same step, so it causes no numerical overflow
-        that the step would not have anyway.
+        that the step would not have anyway. `note` gets each training step and its microbatches.
         """
         in_order = chain.from_iterable(zip(*loaders, strict=False))
         then = self
@@ -161,6 +165,8 @@ class Replicas:
             batch = list(islice(in_order, then.total_count(full_count)))
             if len(batch) < then.total_count(full_count):
                 return
+            if note and not self.is_evaluating:
+                note(then.step, len(batch))
             own = [batch[n] for n in then.microbatch_range(full_count)[self.own :: self.remaining]]
             yield from own
             yield from (own or batch)[-1:] * (then.padded_count(full_count) - len(own))

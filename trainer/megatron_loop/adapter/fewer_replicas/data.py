@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas, SampleOrder
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.steps.feature import SAMPLER
@@ -71,6 +72,7 @@ class DealtSampler:
                 "to each. Use Megatron's single or cyclic data loader, or give the job spare GPUs."
             )
         self._replicas, self._step_counts = replicas, step_counts
+        self._note = partial(audit.note_dealt, sampler.micro_batch_size)
         self._order = SampleOrder(
             sampler.total_samples, sampler.consumed_samples, sampler.micro_batch_size, replicas.full
         )
@@ -83,14 +85,14 @@ class DealtSampler:
 
     def _single(self) -> Iterator[list[int]]:
         loaders = [self._order.single()]
-        return map(list, self._replicas.deal(loaders, self._step_counts(self._order)))
+        return map(list, self._replicas.deal(loaders, self._step_counts(self._order), self._note))
 
     def _cyclic(self, data_sharding: bool) -> Iterator[list[int]]:
         """Yield shuffled microbatches without end, because a step may span two epochs."""
         cyclic = partial(self._order.cyclic, data_sharding=data_sharding)
         loaders = [cyclic(replica) for replica in range(self._replicas.full)]
         permutation = lru_cache(maxsize=2)(_permutation)
-        for taken in self._replicas.deal(loaders, self._step_counts(self._order)):
+        for taken in self._replicas.deal(loaders, self._step_counts(self._order), self._note):
             samples = permutation(taken.size, taken.epoch)[list(taken.positions)]
             yield (samples + taken.first).tolist()
 

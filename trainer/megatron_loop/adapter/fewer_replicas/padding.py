@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 import torch
 
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.fewer_replicas import audit, groups
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import Replicas
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.dependence import storages_of
@@ -40,13 +40,15 @@ class _Step:
     uncorrected: list[Any]
     """The model chunks whose gradients are still averages over the remaining replicas."""
     audit: audit.Audit | None
-    """The record of the plan's first training step. Later steps have none."""
+    """What watches the loss function in the plan's first training step. Later steps have none."""
     is_padding: bool = False
     """Whether the current forward or backward pass belongs to a dummy microbatch. Backward passes
     matter because, with recomputation, the router adds its losses and counts its tokens only there.
     """
     started: Counter[int] = field(default_factory=Counter)
     """The number of forward passes that each model chunk has started."""
+    batches: Counter[int] = field(default_factory=Counter)
+    """The number of batches that were read from each iterator."""
 
     @property
     def ratio(self) -> float:
@@ -73,12 +75,22 @@ class _Step:
 class Padding:
     """The hooks that add dummy microbatches to a step. They do nothing outside steps.
 
-    For `counts_batches`, see `Audit`.
+    For `counts_batches`, see `Audit`. If `first_rank_reads`, rank 0 always reads within the
+    schedule, and from a `DealtSampler`.
     """
 
-    def __init__(self, replicas: Callable[[], Replicas], *, counts_batches: bool = False) -> None:
+    def __init__(
+        self,
+        replicas: Callable[[], Replicas],
+        *,
+        counts_batches: bool = True,
+        first_rank_reads: bool = False,
+    ) -> None:
         self._replicas, self._audit = replicas, audit.Audit(counts_batches)
         hooks.replace(audit, "current", self._audit)
+        self._first_rank_reads = first_rank_reads
+        self._has_graph = False
+        """Whether a full-iteration graph reads the batches, and may replay the schedule unseen."""
         self._step: _Step | None = None
         self.last_trained: Replicas | None = None
         """The division of the latest training step."""
@@ -114,10 +126,13 @@ class Padding:
         trains, full_count = call.arguments["training"], call.arguments["num_microbatches"]
         replicas = self._replicas() if trains else self._replicas().evaluating
         call.arguments["num_microbatches"] = replicas.padded_count(full_count)
-        is_first = trains and not self._audit.has_begun
-        step = _Step(replicas, full_count, [], self._audit if is_first else None)
+        step = _Step(replicas, full_count, [], None)
         with patch.object(self, "_step", step):
-            return call()
+            batches = call()
+        if trains:
+            self._has_graph = True
+            self._record_samples(step)
+        return batches
 
     def capture_layers(self, call: Call) -> Any:
         """Let Transformer Engine, which captures between steps, see a step's order and weights."""
@@ -137,7 +152,9 @@ class Padding:
         trains, full_count = not named.get("forward_only"), named["num_microbatches"]
         replicas = self._replicas() if trains else self._replicas().evaluating
         chunks = named["model"] if isinstance(named["model"], list) else [named["model"]]
-        is_first = chunks[0].training and not self._audit.has_begun
+        # With --freeze-all-layers, no step has a backward pass.
+        is_audited = trains or (chunks[0].training and self.last_trained is None)
+        is_first = is_audited and not self._audit.ran
         self._step = step = _Step(
             replicas, full_count, [*chunks], self._audit if is_first else None
         )
@@ -153,8 +170,8 @@ class Padding:
                 results = schedule(**named)
         finally:
             self._step = None
-        if is_first:
-            self._complete_audit(step, len(chunks))
+        if is_audited:
+            self._record_passes(step, len(chunks), results)
         if named.get("collect_non_loss_data"):
             return results[: replicas.own_count(full_count)]
         if trains:
@@ -164,14 +181,44 @@ class Padding:
             return [_weighted(report, step.padded_ratio) for report in results]
         return results
 
-    def _complete_audit(self, step: _Step, chunks: int) -> None:
-        from megatron.core.num_microbatches_calculator import get_num_microbatches
-
-        found, full_count = self._audit, get_num_microbatches()
-        found.has_begun, found.must_read = True, torch.distributed.get_rank() == 0
-        found.real = step.replicas.own_count(full_count)
-        found.padded = step.replicas.padded_count(full_count)
+    def _record_passes(self, step: _Step, chunks: int, reports: list[Any]) -> None:
+        found = self._audit
         found.ran = [*step.started.values(), *[0] * (chunks - len(step.started))]
+        found.checks_count = any(
+            isinstance(report, dict) and "_samples_seen" not in report for report in reports or ()
+        )
+        if not self._has_graph:
+            self._record_samples(step)
+
+    def _record_samples(self, step: _Step) -> None:
+        from megatron.core import num_microbatches_calculator as calculator
+
+        found = self._audit
+        replicas = step.replicas
+        full_count = calculator.get_num_microbatches()
+        found.has_run = True
+        found.must_read = self._first_rank_reads and torch.distributed.get_rank() == 0
+        found.real = replicas.own_count(full_count)
+        found.padded = replicas.padded_count(full_count)
+        found.batches = step.batches
+        found.step = library.current().current_step()
+        found.planned = _planned_samples(replicas)
+        found.trained = replicas.total_count(step.full_count) * calculator.get_micro_batch_size()
+        found.dealt.pop(found.step - 1, None)
+
+
+def _planned_samples(replicas: Replicas) -> int:
+    """Return a step's samples without using a number of replicas, which Megatron may have wrong."""
+    from megatron.core import num_microbatches_calculator as calculator
+
+    plan = replicas.plan
+    nominal = calculator.get_current_global_batch_size()
+    schedule = type(calculator._GLOBAL_NUM_MICROBATCHES_CALCULATOR)
+    if plan.largest_batch and schedule is calculator.ConstantNumMicroBatchesCalculator:
+        # Without --global-batch-size, Megatron has derived even that size from its replicas.
+        nominal = plan.largest_batch * plan.micro_batch_size
+    size: int = calculator.get_micro_batch_size()
+    return size * plan.microbatches(nominal // size, replicas.step, replicas.consumed)
 
 
 def _forward(
@@ -234,8 +281,7 @@ def _weighted(report: dict[str, Any], weight: float) -> dict[str, Any]:
 
 
 def read_batch(step: _Step, call: Call) -> Any:
-    if step.audit:
-        step.audit.batches[id(call.arguments["self"])] += 1
+    step.batches[id(call.arguments["self"])] += 1
     return call()
 
 

@@ -42,7 +42,9 @@ def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[],
     rank = MimoRank(now, int(os.environ["RANK"]), grids)
     full = FullJob(modules[-1].ranks.stop, rank.language)
     sizes = ModuleSizes(tuple(module.replicas for module in now.values()))
-    hooks.attach(grids, rank, full, sizes, Padding(rank.replicas))
+    # An encoder may run several batches for one microbatch of the language model.
+    is_language = int(os.environ["RANK"]) in now[rank.language].ranks
+    hooks.attach(grids, rank, full, sizes, Padding(rank.replicas, counts_batches=is_language))
     return rank.replicas
 
 

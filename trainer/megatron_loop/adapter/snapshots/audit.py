@@ -24,23 +24,58 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.script.registered_state import registered
 
 _OVERRULE: Final = "or set megatron.protection to trusted if training does not depend on it"
+_REGISTER: Final = (
+    "pass that state to everstep.register_state, or set megatron.stateless_saves=true if a resume "
+    "needs none"
+)
+_SAVE_EVENTS: Final = {"on_checkpoint_save", "on_checkpoint_saved"}
+"""The callbacks that follow a save, in Bridge and in Megatron-LM."""
 
 
 def why_not_at_start(args: Namespace, script: str) -> str:
     """Audit a script that has run up to `pretrain`, and may still register its state later."""
-    why = why_not_by_code(args)
+    why = why_not_by_script(args) or why_not_by_code(args)
     return why if why and not _may_register(script) else ""
 
 
+def why_not_by_script(args: Namespace, callbacks: Any = None) -> str:
+    """Audit the script's wrappers of saving and loading, and its CallbackManager."""
+    if registered or not args.save:
+        return ""
+    consequence = f"so its checkpoints may keep state of its own; {_REGISTER}"
+    if wrapped := _wrapper_with_state():
+        return f"the script changes {wrapped}, {consequence}"
+    for event in _SAVE_EVENTS.intersection(callbacks.events if callbacks else ()):
+        for callback in callbacks.list_callbacks(event):
+            if place := wrappers.suspect_code(callback, event, []):
+                return f"the script has a callback {event} (see {place}), {consequence}"
+    return ""
+
+
+def why_not_by_file(file: Path | None) -> str:
+    """Judge a file that Megatron does not write, if one was found with a checkpoint."""
+    if registered or file is None:
+        return ""
+    return f"{file} was saved with a checkpoint, and may keep state of the script; {_REGISTER}"
+
+
+def why_not_by_loader(args: Namespace) -> str:
+    """Judge a loader that has `save_state`, but whose position no snapshot can restore."""
+    # Bridge saves such a loader without being asked.
+    is_saved = getattr(args, "dataloader_save", None) or getattr(args, "bridge", None)
+    if not (args.save and is_saved):
+        return ""
+    return (
+        "only a checkpoint can restore the position of the external data loader; give its iterator "
+        "a method restore_state(state), and let save_state() return tensors, numbers, strings, "
+        "lists and dicts"
+    )
+
+
 def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
-    """Audit the functions that save and load checkpoints."""
+    """Audit Megatron's own functions that save and load checkpoints, which a fork may edit."""
     if not args.save:
         return ""
-    if not registered and (wrapped := _wrapper_with_state()):
-        return (
-            f"the script changes {wrapped}, so its checkpoints may keep state of its own; pass "
-            f"that state to everstep.register_state, {_OVERRULE}"
-        )
     entries = _state_among(_saving_code(), _loading_code(), args)
     for each in optimizers:
         saving, loading = (

@@ -54,6 +54,14 @@ class ExternalLoaders:
         self._tracked: dict[int, _Tracked] = {}
         self._loaded: list[Position] = []
         self._loaded_ranks = 0
+        self._savable: list[Any] = []
+        """The training iterators whose state Megatron can write to a checkpoint."""
+
+    @property
+    def lacks_savable_position(self) -> bool:
+        """Whether a snapshot would now lose a position that a checkpoint can keep."""
+        tracked = (self._tracked.get(id(iterable)) for iterable in self._savable)
+        return not all(loader and loader.has_state for loader in tracked)
 
     def positions(self) -> dict[str, Any]:
         """Return each data loader's read position for a snapshot, without calling the loaders."""
@@ -66,6 +74,8 @@ class ExternalLoaders:
 
     def track(self, iterators: Any, *, is_external: bool) -> None:
         """Track Megatron's training, validation and test `iterators`, before their first read."""
+        training = (iterator.iterable for iterator in _flat(iterators[0]))
+        self._savable += [iterable for iterable in training if hasattr(iterable, "save_state")]
         for iterator in _flat(iterators):
             iterable = iterator.iterable
             own = with_position(iterable) if is_external else iterable
@@ -110,6 +120,10 @@ class _Tracked:
         self.__wrapped__ = iterable
         self._methods: _Methods | None = methods
         self.position: Position = (None, 0)
+
+    @property
+    def has_state(self) -> bool:
+        return self._methods is not None
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)

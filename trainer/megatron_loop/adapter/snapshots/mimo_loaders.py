@@ -82,6 +82,11 @@ class ReplicaLoaders:
         self.values_of_others: Iterator[dict[str, Any]] = iter(())
         """The snapshot values of the ranks in other replicas, which are read only if needed."""
 
+    @property
+    def lacks_savable_position(self) -> bool:
+        """Whether a snapshot would now lose a position that a checkpoint can keep."""
+        return any(own.lacks_savable_position for own in self._tracked.values())
+
     def positions(self) -> dict[int, Any]:
         """Return the read positions of each replica's data loaders, for a snapshot."""
         return {replica: own.positions()["positions"] for replica, own in self._tracked.items()}

@@ -183,6 +183,12 @@ def _constant(value: object) -> _Value:
     return _Value(_Kind.PLAIN if isinstance(value, str | PurePath) else _Kind.STATE, value)
 
 
+def _is_literal(value: object) -> bool:
+    if isinstance(value, tuple | frozenset):
+        return all(map(_is_literal, value))
+    return isinstance(value, int | float | str | bytes | PurePath)
+
+
 class _Body:
     """One call of a script's function. A variable has the worst of all values that it gets."""
 
@@ -397,7 +403,9 @@ class _Body:
             found = _UNKNOWN
             with suppress(ValueError):  # The variable has no value yet.
                 found = function.__closure__[code.co_freevars.index(name)].cell_contents
-        if (value := _constant(found)).kind:
+        # A number with another kind of name may be a counter that some other module sets.
+        value = _PLAIN if name.isupper() and _is_literal(found) else _constant(found)
+        if value.kind:
             return value
         source = "".join(linecache.getlines(code.co_filename))
         return _STATE if re.search(rf"\b(global|nonlocal) [\w, ]*\b{name}\b", source) else value

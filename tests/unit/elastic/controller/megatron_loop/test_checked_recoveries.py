@@ -10,10 +10,10 @@ import pytest
 from megatron_stage import MegatronStage, shape_of
 from small_model import small_model
 
-from everstep.elastic.planning.job_shape import GuestRules
+from everstep.elastic.planning.job_shape import GuestRules, ReplicaRange
 from everstep.elastic.protocol.deferral import Deferral
-from everstep.elastic.protocol.messages import Origin
-from everstep.elastic.protocol.recovery_checks import StepResult
+from everstep.elastic.protocol.messages import Origin, RecoveryChecked, ScaleRequested
+from everstep.elastic.protocol.recovery_checks import Outcome, RecoveryKind, StepResult, Verdict
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.events import DeviceId
 
@@ -266,3 +266,34 @@ def test_after_a_mismatch_in_place_new_processes_repeat_the_same_step(staying):
     fail_in_place(staying, 10)
     assert staying.plan.guests and not staying.plan.is_in_place
     assert not any(plan["lost_steps"] for plan in staying.entries("plan"))
+
+
+def find_wrong_samples(stage, kind):
+    """The layout passes its check and trains, until two ranks object to a step."""
+    repeat(stage)
+    train(stage, 8)
+    verdicts = (Verdict(kind, Outcome.MISMATCH, "other samples"),)
+    for member in stage.ranks[:2]:
+        stage.report(member.device.node, RecoveryChecked(stage.plan.generation, member, verdicts))
+    stage.answer()
+    assert outcomes(stage) == [f"{kind} verified", f"{kind} mismatch"]
+    assert stage.finish is None
+
+
+def test_wrong_samples_in_a_later_step_cost_a_verified_layout(stage):
+    train(stage, 4)
+    lose_gpu(stage)
+    find_wrong_samples(stage, RecoveryKind.REDUCED_TP)
+    assert not stage.plan.guests
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_wrong_samples_return_a_scaled_job_to_its_own_size(successors):
+    shape = replace(SHAPE, scaling=ReplicaRange(SHAPE.replicas, 1, SHAPE.replicas))
+    stage = MegatronStage(shape, successors=successors)
+    train(stage, 4)
+    stage.handle(ScaleRequested("request", SHAPE.replicas - 1, "a user asked"))
+    stage.wait()
+    stage.answer()
+    find_wrong_samples(stage, RecoveryKind.FEWER_REPLICAS)
+    assert len(stage.ranks) == SHAPE.workers
