@@ -245,6 +245,9 @@ class MegatronConfig(Settings):
     """Bandwidth between two GPUs of different nodes, in Gbit/s. everstep uses it to estimate how
     long a guest (a replica that runs on fewer GPUs) takes to receive weights, send gradients and
     dispatch tokens to experts."""
+    facts_from: Literal["read", "ranks", "earlier_ranks"] = "read"
+    """Where the settings that follow from the script come from: a read of it, the ranks that have
+    just had the job launched again, or those of an earlier start (docs/torchrun.md)."""
     bridge: bool = False
     """Whether the script calls Megatron Bridge instead of Megatron-LM."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)

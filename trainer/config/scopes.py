@@ -182,6 +182,7 @@ _OTHERS: Final = {
     "megatron.recovery": Scope(Kind.MEGATRON),
     "megatron.warm_up": Scope(Kind.MEGATRON),
     "megatron.snapshots": Scope(Kind.MEGATRON),
+    "megatron.stateless_saves": Scope(Kind.MEGATRON),
     "megatron.max_snapshot_overhead": Scope(Kind.MEGATRON),
     "megatron.damaged_replicas": Scope(Kind.MEGATRON),
     "megatron.network_gbps": Scope(Kind.MEGATRON),

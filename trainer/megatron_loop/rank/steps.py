@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -54,7 +55,7 @@ from everstep.trainer.megatron_loop.checkpoints.loading import (
 )
 from everstep.trainer.megatron_loop.checkpoints.saves import Saves
 from everstep.trainer.megatron_loop.communicators import keeper
-from everstep.trainer.megatron_loop.metrics.loggers import Loggers
+from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
 from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, readings_in
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
@@ -100,7 +101,9 @@ class Steps:
         self._interruption, self._may_stay = watch.interruption, assignment.config.megatron.may_stay
         self._resources = resources
         self._loggers = Loggers(
-            assignment.logs / "loggers", self._interruption if self._may_stay else None
+            assignment.logs / "loggers",
+            self._interruption if self._may_stay else None,
+            partial(attempt_of, assignment),
         )
         resources.callback(self._loggers.plan_ends)
         if assignment.rank == assignment.world_size - 1:
@@ -252,9 +255,7 @@ class Steps:
         self._own.find(self._state.additions())
         why = self._state.why_incomplete()
         if not (why or self._assignment.config.megatron.stateless_saves):
-            why = audit.why_not_by_script(
-                library.current().arguments(), self._loop._train_arguments.get("callback_manager")
-            )
+            why = audit.why_not_by_script(library.current().arguments(), self._loop.callbacks)
         if why:
             self.do_without_snapshots(why)
         # Other state appears after a warm-up, or after the overflows of float16.

@@ -28,7 +28,7 @@ from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
-BATCH_PARALLEL_SIZE: Final = f"{CONTAINER}.get_batch_parallel_size?"
+BATCH_PARALLEL_SIZE: Final = f"{CONTAINER}.get_batch_parallel_size from 0.21"
 _SIZES = ("data_parallel_size", "batch_parallel_size")
 """The Megatron arguments that hold the data-parallel size by which samples are counted. Older
 versions have only the first."""
