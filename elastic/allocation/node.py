@@ -105,7 +105,7 @@ class JobOver:
     by_user: bool
     """Whether `everstep stop` requested the end, so that the job must not be started again."""
     meets_again: bool
-    """Whether the job has only stopped to let a member of its etcd go."""
+    """Whether the job has only stopped to be launched again, or to let an etcd member go."""
 
 
 async def serve_node(work: NodeWork, notify: Notify) -> JobOver | End | None:
@@ -141,7 +141,7 @@ class _Node:
         )
         # A node that returns must not vouch for an etcd that died with it.
         self._watch.has_store = not work.is_late
-        self._lets_member_go = False
+        self._meets_again = False
         self._meeting_key = f"{start_key(self._job)}/meet-again"
 
     async def run(self) -> JobOver | End | None:
@@ -178,7 +178,7 @@ class _Node:
         """Whether there is no time to wait for Prometheus to read the final metrics."""
         slurm_job = self._work.slurm_job
         is_late = slurm_job is not None and slurm_job.limit.left < 3 * READER_SECONDS
-        return is_late or self._signal.done() or self._lets_member_go
+        return is_late or self._signal.done() or self._meets_again
 
     async def _serve(self) -> None:
         work, run = self._work, self._work.run
@@ -206,7 +206,8 @@ class _Node:
             is_over = departure in (Departure.JOB_OVER, Departure.SAVED)
             if is_over and run.metrics.agent_port:
                 await self._ask_if_member_leaves(store)
-                metrics.job_is_over = not self._is_in_a_hurry
+                is_relaunched = agent.stop is not None and agent.stop.relaunch is not None
+                metrics.job_is_over = not (self._is_in_a_hurry or is_relaunched)
         # The server of the metrics has taken over the signals.
         on_stop_signals(self._signalled)
         if not is_over and work.controller:
@@ -227,13 +228,14 @@ class _Node:
         # The first node prints the job's output, so it gets to report the end first.
         await asyncio.sleep(2 * LOOK_SECONDS if node else 0.0)
         stop = await over
+        self._meets_again |= stop.relaunch is not None
         was_stopped = stop.outcome in ("saved", "interrupted") and not by_user
-        self._end(JobOver(stop, by_user, meets_again=self._lets_member_go and was_stopped))
+        self._end(JobOver(stop, by_user, meets_again=self._meets_again and was_stopped))
 
     async def _ask_if_member_leaves(self, store: Store) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(END_SECONDS):
-                self._lets_member_go = await store.get(self._meeting_key) is not None
+                self._meets_again = await store.get(self._meeting_key) is not None
 
     async def _serve_etcd(self, etcd: PrivateEtcd) -> None:
         try:

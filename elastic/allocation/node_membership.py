@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.messages import Relaunch
 from everstep.health.node_signals import NodeState
 
 SERVERS = 3
@@ -52,9 +53,10 @@ class End(msgspec.Struct, frozen=True):
     says: str
     again: bool = False
     meets_again: bool = False
-    """Whether the job has only lost its etcd or controllers, so that its nodes start new ones."""
+    """Whether the nodes launch the job again, as when it has only lost its etcd or controllers."""
     is_final: bool = False
     """Whether no other allocation can help, as after `everstep stop` or with a misspelled flag."""
+    relaunch: Relaunch | None = None
 
     @property
     def cause(self) -> str:

@@ -26,7 +26,7 @@ from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
 from everstep.elastic.launch.signals import StopHandler, on_stop_signals, stop_signals
 from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.protocol.messages import Relaunch, StopRequested
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
@@ -47,6 +47,7 @@ class RunResult:
     outcome: str
     reason: str
     summary: dict[str, Any]
+    relaunch: Relaunch | None = None
 
 
 def run_local(run: RunSpec, listener: Listener) -> RunResult:
@@ -83,10 +84,11 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
         injecting = asyncio.create_task(_inject(run, store, clock))
         scaling = asyncio.create_task(follow_size(run, store, lambda n, on: nodes[n].switch(on)))
         finish = await _run_all(candidate, nodes, run)
-        metrics.job_is_over = True
+        metrics.job_is_over = finish.relaunch is None
         injecting.cancel()
         scaling.cancel()
-    return RunResult(finish.outcome, finish.reason, read_summary(run.run_dir))
+    relaunch = None if handler.has_received else finish.relaunch
+    return RunResult(finish.outcome, finish.reason, read_summary(run.run_dir), relaunch)
 
 
 async def _inject(run: RunSpec, store: Store, clock: JobClock) -> None:

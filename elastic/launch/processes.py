@@ -20,6 +20,7 @@ import os
 import signal
 from asyncio import FIRST_COMPLETED
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +119,8 @@ async def _run(
         except asyncio.CancelledError:
             return RunResult("interrupted", "the launcher was stopped before the job began", {})
         end = JobEnd(store, run.job, endpoints)
-        on_stop_signals(StopHandler(end.request, listener, saves=run.may_save))
+        handler = StopHandler(end.request, listener, saves=run.may_save)
+        on_stop_signals(handler)
         variables = {**os.environ, **environment, PARENT: str(os.getpid())}
         processes: dict[str, ProcessKeeper] = {}
         for spec in make_specs(endpoints, network):
@@ -146,14 +148,16 @@ async def _run(
         try:
             async with metrics.served(clock.now, lambda: True):
                 await _run_until_over(processes, injector, tail, end, run)
-                metrics.job_is_over = True
+                relaunch = end.over.result().relaunch if end.over.done() else None
+                metrics.job_is_over = relaunch is None
         finally:
             await cancel(*background)
             await end.close()
     tail.deliver()
     if end.cut_off.done():
         return end.cut_off.result()
-    return _read_end(run.run_dir, began_at, None if end.over.cancelled() else end.over.result())
+    result = _read_end(run.run_dir, began_at, None if end.over.cancelled() else end.over.result())
+    return result if handler.has_received else replace(result, relaunch=relaunch)
 
 
 async def _keep_etcd(

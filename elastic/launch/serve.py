@@ -57,7 +57,7 @@ from everstep.elastic.protocol.keys import (
     refusal_key,
     stop_key,
 )
-from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.time_breakdown import StepLine
@@ -81,6 +81,11 @@ class EndedBySignal:
     """The result of a process that the signal `name` stopped before its job was over."""
 
     name: str
+
+
+def relaunch_in(result: object) -> Relaunch | None:
+    """Return the request for another launch in the result of a controller or an agent, if any."""
+    return result.relaunch if isinstance(result, Finish | Stop) else None
 
 
 async def serve_controller(
@@ -317,9 +322,10 @@ async def _run_until_signal(
         if first.done():
             later += asyncio.create_task(leave()), asyncio.create_task(received.get())
             await asyncio.wait([working, *later], return_when=asyncio.FIRST_COMPLETED)
-            return working.result() if working.done() else EndedBySignal(first.result())
+            is_over = working.done() and not relaunch_in(working.result())
+            return working.result() if is_over else EndedBySignal(first.result())
         result = working.result()
-        metrics.job_is_over = not isinstance(result, Departure)
+        metrics.job_is_over = not (isinstance(result, Departure) or relaunch_in(result))
         if linger is not None and metrics.job_is_over:
             linger("The job is over. Because of --linger, this process stays until SIGTERM.")
             await asyncio.wait([first, resuming], return_when=asyncio.FIRST_COMPLETED)

@@ -50,6 +50,11 @@ class StopSignals:
         self._request = request
         self._last_at = -math.inf
 
+    @property
+    def has_received(self) -> bool:
+        """Whether any signal has come."""
+        return self._last_at > -math.inf
+
     def __call__(self, number: int) -> None:
         """Handle one signal."""
         if number == signal.SIGINT or monotonic() - self._last_at > TOGETHER_SECONDS:

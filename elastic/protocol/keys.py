@@ -178,6 +178,11 @@ def resumed_key(job: str) -> str:
     return f"{job_prefix(job)}resumed"
 
 
+def relaunch_key(job: str) -> str:
+    """Return the key of the `Relaunch` that the job's previous launch has ended with."""
+    return f"{job_prefix(job)}relaunch"
+
+
 def protocol_key(job: str) -> str:
     """Return the key of the job's protocol version (`elastic.launch.upgrade`)."""
     return f"{job_prefix(job)}protocol"

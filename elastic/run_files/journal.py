@@ -198,14 +198,15 @@ class Recorder:
             case Finish(outcome) if self.has_recorded(seen):
                 self._outcome = outcome
                 self._write_steps(self._steps.flush())
-            case Finish(outcome, reason, stopped_by):
+            case Finish(outcome, reason, stopped_by, relaunch):
                 self._outcome = outcome
                 self._write_steps(self._steps.flush())
                 for fault in sorted(set(self._faults) - self._injected):
                     self.add_entry(at, FaultNotInjectedEntry(fault=fault))
-                self.add_entry(
-                    at, FinishEntry(outcome=outcome, reason=reason, stopped_by=stopped_by)
-                )
+                entry = FinishEntry(outcome=outcome, reason=reason, stopped_by=stopped_by)
+                if relaunch is not None and relaunch.facts:
+                    entry = msgspec.structs.replace(entry, unconfirmed=True)
+                self.add_entry(at, entry)
             case AgentRecord():
                 self._record_workers(at, seen)
             case NodeProgress():

@@ -81,10 +81,22 @@ def run(
 
 
 def run_and_exit(
-    loaded: RunConfig, injected: tuple[Fault, ...], run_dir: Path | None, *, new: bool = False
+    loaded: RunConfig,
+    injected: tuple[Fault, ...],
+    run_dir: Path | None,
+    *,
+    new: bool = False,
+    follows_save: bool = False,
 ) -> NoReturn:
-    """Run a job on this machine, print how it ended, and exit with the outcome's exit code."""
+    """Run a job on this machine, print how it ended, and exit with the outcome's exit code.
+
+    With `follows_save`, the run moves to SAVE/run if the ranks find another --save.
+    """
+    from everstep.elastic.run_files.earlier_run import read_config
+    from everstep.trainer.config.facts import relaunched, with_earlier_correction
+    from everstep.trainer.config.file import ConfigError
     from everstep.trainer.launch.local import run_job
+    from everstep.trainer.launch.loop_choice import default_run_dir
     from everstep.trainer.launch.prepare import RunRefused
     from everstep.trainer.launch.process_role import Existing
     from everstep.trainer.launch.resume import own_run_dir
@@ -94,8 +106,15 @@ def run_and_exit(
     existing = Existing.REFUSE if new else Existing.RESUME
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:
+            loaded = with_earlier_correction(loaded, read_config(target))
             ended = run_job(loaded, injected, target, loaded.job, existing=existing)
-    except RunRefused as error:
+        while ended.relaunch is not None:
+            typer.echo(outcome_line(ended.outcome, ended.reason))
+            loaded = relaunched(loaded, ended.relaunch)
+            if follows_save:
+                target = default_run_dir(loaded) or target
+            ended = run_job(loaded, injected, target, loaded.job)
+    except (RunRefused, ConfigError) as error:
         refuse(with_arguments(str(error)) if loaded.adapts_megatron_script else str(error))
     skipped = ended.summary.get("skipped_updates", 0)
     warning = (

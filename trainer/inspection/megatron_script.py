@@ -49,7 +49,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns, find_gpu
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
-from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
+from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.execs import Exec, on_exec
 from everstep.trainer.script.tracebacks import users_traceback
@@ -196,7 +196,7 @@ def _after_error(script: Script, error: BaseException, notes: list[str]) -> Flag
         why = f"{bug.summary}; report that to everstep's developers"
         notes.append(f"WARNING: This is a bug of everstep's, not of the script:\n{bug.traceback}")
     else:
-        return refusal_for(error, f"Reading {script.path} raised:\n{users_traceback(error)}")
+        return Inconclusive(f"Reading {script.path} raised:\n{users_traceback(error)}")
     flags, args = without_hooks(script, why), parsed_flags()
     # The other notes are about flags that the hooks would have switched off.
     flags.notes.extend(note for note in notes if note.startswith("WARNING"))

@@ -25,7 +25,10 @@ from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.inspection.private_files import MOST_BYTES, PrivateFiles
 from everstep.trainer.megatron_loop.base.children import Child, end_orphans, run_and_exit
+from everstep.trainer.model.in_subprocess import Inconclusive
 
+MAY_CREATE_FILES: Final = "_EVERSTEP_READ_CREATES_FILES"
+"""The variable that lets a read leave new files behind."""
 _POLL_SECONDS: Final = 0.5
 _TRACKER_SECONDS: Final = 5.0
 _OWN_LOOPS_READ: Final = "everstep.trainer.inspection.own_loop.script:read"
@@ -64,14 +67,15 @@ class ReadProcess:
 def outcome_of(run: Callable[[ReadProcess], None]) -> tuple[Any, list[Path]]:
     """Return the outcome of `run`, which installs the files, and the paths that it left behind.
 
-    There are none, unless the script writes too much, or fails because native code or another
-    program misses its new files. It then runs again, and only the old files are protected.
+    Only the check of an update leaves any. If the script writes too much, or fails because native
+    code or another program misses its new files, it then runs again with only the old ones
+    protected.
     """
     report = _attempt(run, creates_for_real=False)
-    if not report.needs_real_files:
-        return report.outcome, []
-    report = _attempt(run, creates_for_real=True)
-    return report.outcome, [*filter(os.path.lexists, report.created)]
+    if report.needs_real_files and os.environ.get(MAY_CREATE_FILES):
+        report = _attempt(run, creates_for_real=True)
+        return report.outcome, [*filter(os.path.lexists, report.created)]
+    return report.outcome, []
 
 
 def try_own_loop(question: bytes) -> bool:
@@ -116,7 +120,8 @@ def _keep(
     try:
         while not wait([child.connection, child.sentinel, caller], _POLL_SECONDS):
             if not creates_for_real and files.size() > MOST_BYTES:
-                return _Report(None, [], needs_real_files=True)
+                failure = Inconclusive(f"The script writes over {MOST_BYTES >> 30} GiB.")
+                return _Report(failure, [], needs_real_files=True)
         with suppress(EOFError):
             if child.connection.poll():
                 return _Report(*child.connection.recv())

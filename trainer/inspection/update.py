@@ -7,9 +7,11 @@ files.
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from typing import Final
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -29,6 +31,7 @@ from everstep.trainer.config.updated import (
     value_of,
     with_settings,
 )
+from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import config_of_flags, keeping_save, read_flags
 from everstep.trainer.model.job_shape import job_shape
@@ -145,7 +148,9 @@ def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunCon
     new_code = snapshot.current()
     assert new_code is not None
     _check_syntax(code, new_code)
-    flags = keeping_save(script, read_flags(script), asked.checkpoint.location)
+    # A running job cannot be launched again, so an update has no other source of facts.
+    with patch.dict(os.environ, {MAY_CREATE_FILES: "1"}):
+        flags = keeping_save(script, read_flags(script), asked.checkpoint.location)
     meant = config_of_flags(script, flags)
     _check_state_fits(asked, meant)
     config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})

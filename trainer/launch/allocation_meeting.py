@@ -12,10 +12,11 @@ import os
 import socket
 import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace
 from xxhash import xxh3_64_hexdigest
@@ -41,18 +42,21 @@ from everstep.elastic.allocation.node_rendezvous import StartFolder, current_sta
 from everstep.elastic.allocation.slurm import step_nodes
 from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.protocol.plan import NoPlan
+from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import read_backward, read_summary
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
 from everstep.elastic.store.private_etcd import find_etcd
 from everstep.health.formatting import step_noun
 from everstep.health.node_signals import NodeState
+from everstep.trainer.config.facts import relaunched, with_earlier_correction, with_facts_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_code import join_allocation
@@ -109,6 +113,8 @@ class Rendezvous:
         self._info: NodeInfo
         self._job: Prepared | None = None
         self._has_read_run = False
+        self._corrected: Callable[[RunConfig], RunConfig]
+        """What the ranks of the run's earlier launches have changed in the job that is read."""
 
     # The first launch of an allocation.
 
@@ -116,6 +122,10 @@ class Rendezvous:
         """Start a launch with the other nodes, or join the one that is running."""
         allocation = self._allocation
         folder = folder or current_start(self._run_dir)
+        if running := _running_settings(folder):
+            self._corrected = partial(with_facts_of, settings=running)
+        elif self._job is None:
+            self._corrected = partial(with_earlier_correction, earlier=read_config(self._run_dir))
         self._check(is_server=allocation.node < SERVERS)
         if end := self._already_done():
             membership = NodeMembership(allocation.name, 0, (self._info,), end)
@@ -187,7 +197,7 @@ class Rendezvous:
         self._asked_at = time.monotonic()
         return all(node.is_unreachable for node in self._missing(infos))
 
-    # After the loss of etcd.
+    # After the loss of etcd, or at the request of the job.
 
     def meet_again(
         self, before: Meeting, end: End, fruitless: int, *, is_newcomer: bool
@@ -197,6 +207,8 @@ class Rendezvous:
         The latest `fruitless` launches have trained nothing. A newcomer came only after that end.
         """
         allocation = self._allocation
+        if end.relaunch is not None:
+            self._corrected = partial(relaunched, request=end.relaunch)
         if successor := before.folder.successor():
             return self.meet(successor)
         assert before.job is not None
@@ -329,6 +341,7 @@ class Rendezvous:
                 # Reading the job may run the user's script.
                 join_allocation(self._run_dir)
             config, faults = self._read_job()
+            config = self._corrected(config)
             endpoints = config.store.endpoints
             peer = endpoints[0].rpartition(":")[0] if endpoints else allocation.peer
             # The peer may be the node that was lost, whose name need not resolve any more.
@@ -355,6 +368,20 @@ class Rendezvous:
         except (ValueError, OSError) as error:
             self._info = replace(info, problem=str(error))
             self._job = None
+
+
+def job_file(folder: StartFolder, node: int) -> Path:
+    """Return the job file of a node's controller in a launch."""
+    return folder.path / f"job{node}.yaml"
+
+
+def _running_settings(folder: StartFolder) -> Any:
+    """Return the settings of the launch in `folder`, or None unless it has begun."""
+    membership = folder.read(NodeMembership)
+    for server in membership.servers if membership else ():
+        with suppress(YamlRefused):
+            return read_yaml(job_file(folder, server.node))
+    return None
 
 
 def _may_be_done(run_dir: Path) -> bool:

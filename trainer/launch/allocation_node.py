@@ -1,7 +1,7 @@
 """Runs one node of a Slurm or torchrun allocation, from its checks to its exit code.
 
 The nodes meet (`allocation_meeting`) and launch the job, and do both again whenever it loses its
-etcd. Only node 0 prints the job's output. The other nodes write to their logs.
+etcd or asks for it. Only node 0 prints the job's output. The other nodes write to their logs.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from everstep.trainer.launch.allocation_meeting import (
     ReadJob,
     Rendezvous,
     etcd_members,
+    job_file,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.local import PASSWORD
@@ -170,7 +171,8 @@ class _Participant:
             seconds = meeting.job.config.checkpoint.timeout_seconds
             try:
                 with self._raising_on_signals():
-                    _say(f"{end.cause} The nodes meet again to start a new etcd.")
+                    new_etcd = f"{end.cause} The nodes meet again to start a new etcd."
+                    _say(end.says if end.relaunch else new_etcd)
                     meeting = retried(meet, "Meeting the other nodes", seconds, lambda _: True)
             except (_Signaled, OSError):
                 return end, meeting.folder.claim_report()
@@ -215,11 +217,11 @@ class _Participant:
             return end, False
         work = self._work(meeting, meeting.job)
         journal_bytes = _size(self._run_dir / JOURNAL)
-        outcome = _serve(work, meeting.job, self._stdout)
+        end, tells = _serve(work, meeting.job, self._stdout)
         self._has_journal |= _size(self._run_dir / JOURNAL) != journal_bytes
         self._has_trained |= work.has_trained()
-        self._fruitless = 0 if work.has_trained() else self._fruitless + 1
-        return outcome
+        self._fruitless = 0 if work.has_trained() or end.relaunch else self._fruitless + 1
+        return end, tells
 
     def _work(self, meeting: Meeting, job: Prepared) -> NodeWork:
         node = self._allocation.node
@@ -234,7 +236,7 @@ class _Participant:
             etcd = PrivateEtcd(run.logs / f"etcd{node}.log", among=(members, node))
         controller: tuple[str, ...] = ()
         if any(info.node == node for info in membership.servers):
-            controller = _controller(job, store, folder.path / f"job{node}.yaml")
+            controller = _controller(job, store, job_file(folder, node))
         is_elastic = loop_of(job.config).resumes_on_fewer_nodes
         launched = None
         if is_elastic and controller:
@@ -336,7 +338,9 @@ def _end_of_job(over: JobOver, allocation: Allocation) -> End:
         # torchrun and Kubernetes restart every process that fails.
         code = ExitCode.COMPLETED
     says = outcome_line(over.stop.outcome, over.stop.reason)
-    return End(code, says, meets_again=over.meets_again, is_final=over.by_user)
+    return End(
+        code, says, meets_again=over.meets_again, is_final=over.by_user, relaunch=over.stop.relaunch
+    )
 
 
 def _throughput_on(job: Prepared, nodes: int) -> float:

@@ -65,7 +65,8 @@ def run_job(
     """
     outlive_terminal()
     with contextlib.ExitStack() as holding:
-        holding.callback(snapshot.release)
+        code = holding.enter_context(contextlib.ExitStack())
+        code.callback(snapshot.release)
         try:
             # A new directory is created only after all checks have passed.
             is_there = run_dir.exists()
@@ -86,7 +87,11 @@ def run_job(
                 holding.callback(owner.remove)
                 owner.claim(print)
                 holding.enter_context(owner.renewed())
-            return _run(run, config, found, title)
+            result = _run(run, config, found, title)
+            if result.relaunch is not None:
+                # The next launch runs the same code, and does not read it again.
+                code.pop_all()
+            return result
         except (RunDirTaken, FolderTaken) as error:
             raise RunRefused(str(error)) from None
 

@@ -47,16 +47,6 @@ class ScriptJob(NamedTuple):
     """Whether the job has the loop that its run began on."""
 
     @property
-    def default_run_dir(self) -> Path | None:
-        """The default run directory, `run` next to the checkpoints, or None without --save.
-
-        Megatron ignores it, as it looks only at its tracker files and at the directories iter_N and
-        release.
-        """
-        location = Path(self.config.checkpoint.location)
-        return location / "run" if location.is_absolute() else None
-
-    @property
     def ignored_options(self) -> list[str]:
         """A sentence for each of torchrun's options that has no effect on the job's loop."""
         if self.config.on_megatron_loop or not self.config.health.max_restarts:
@@ -81,6 +71,16 @@ class ScriptJob(NamedTuple):
             "That loop has other initial weights, numerics and checkpoints than Megatron's.\n"
             f"Give --loop megatron to rule it out, or --loop everstep to confirm it.\n{'!' * 78}"
         )
+
+
+def default_run_dir(config: RunConfig) -> Path | None:
+    """Return the directory `run` next to a script's checkpoints, or None without --save.
+
+    Megatron ignores it, as it looks only at its tracker files and at the directories iter_N and
+    release.
+    """
+    location = Path(config.checkpoint.location)
+    return location / "run" if location.is_absolute() else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,7 @@ def chosen_job(command: Command) -> ScriptJob:
 
 def _kept_loop(command: Command, job: ScriptJob) -> tuple[str, str] | None:
     """Return the loop that the run must stay on and the reason, or None for a new run."""
-    run_dir, save = command.run_dir or job.default_run_dir, job.config.checkpoint.location
+    run_dir, save = command.run_dir or default_run_dir(job.config), job.config.checkpoint.location
     if job.flags and job.flags.own_save:
         run_dir, save = command.run_dir or Path(job.flags.own_save, "run"), job.flags.own_save
     if run_dir is not None and (begun := loop_of_run(run_dir)):
@@ -153,12 +153,9 @@ def _new_job(command: Command) -> ScriptJob:
         return _on_everstep(command, f"Megatron's loop does not take --set {', '.join(names)}")
     try:
         job = command.on("megatron")
-    except Inconclusive as error:
-        # The run would stay on everstep's loop, even if the files can be read a moment later.
-        raise ModelRefused(
-            f"{error}\nAn I/O error or a crash does not decide the loop. Start the job again when "
-            "the files can be read, or give --loop everstep."
-        ) from None
+    except Inconclusive:
+        # The run would stay on everstep's loop, even if the script can be read a moment later.
+        raise
     except (ModelRefused, ConfigError) as error:
         return _after_refusal(command, str(error))
     if job.config.megatron.why_no_hooks:

@@ -56,6 +56,9 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     if (begun := loop_of_run(run_dir)) and role.existing is not Existing.REPLACE:
         _check_loop(config, begun, run_dir)
     loop = loop_of(config)
+    if config.megatron.facts_from != "read":
+        # A job that has lost its hooks no longer sees the steps in which these would fire.
+        faults = tuple(fault for fault in faults if not any(loop.fault_problems(fault)))
     found, refusal = None, None
     try:
         # This comes first, because it waits for storage that the preflight checks need too.

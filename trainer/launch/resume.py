@@ -91,15 +91,16 @@ class Resumable(ABC):
         return changed_files(before, now) if before and now and not is_same else []
 
 
-def earlier_run(run_dir: Path, new: bool, seconds: float) -> EarlierRun | None:
+def earlier_run(run_dir: Path, new: bool | None, seconds: float) -> EarlierRun | None:
     """Return the run in a launcher's directory, if there is one. Raises NotResumable.
 
-    If `new` is true, the directory must not have a run. I/O errors are retried for `seconds`.
+    If `new` is true, the directory must not have a run. If it is None, the job may be running.
+    I/O errors are retried for `seconds`.
     """
     earlier: EarlierRun | None = None
     try:
         earlier = retried(partial(read_earlier, run_dir), f"Reading {run_dir}", seconds)
-        if new or earlier is None:
+        if new or (earlier is None and new is not None):
             check_free(run_dir)
     except RunDirTaken as error:
         if earlier is None:

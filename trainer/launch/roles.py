@@ -7,7 +7,7 @@ import os
 import re
 import socket
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,15 +15,19 @@ from everstep.elastic.agent.events import Departure
 from everstep.elastic.agent.fork_server import leave_signals_to_parent
 from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.controller.events import Finish
+from everstep.elastic.launch.joining import next_launch, stored_relaunch
 from everstep.elastic.launch.signals import on_stop_signals, outlive_terminal
 from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
-from everstep.elastic.protocol.messages import Stop
+from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.output import STDOUT
+from everstep.elastic.store.port import StoreRefused, StoreUnavailable
+from everstep.trainer.config.facts import relaunched
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
-from everstep.trainer.launch.job_code import join_stored_job
+from everstep.trainer.launch.job_code import STORE_SECONDS, join_stored_job
 from everstep.trainer.launch.job_file import JobFile
+from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.read_job import with_faults
@@ -48,7 +52,7 @@ def run_controller(
 ) -> Finish | None:
     """Run a controller, and return how the job ended, or None if the controller was stopped
     first."""
-    from everstep.elastic.allocation.launch_facts import with_launch_facts
+    from everstep.elastic.allocation.launch_facts import VARIABLE, with_launch_facts
     from everstep.elastic.launch.kube_pods import AgentPods
     from everstep.elastic.launch.serve import serve_controller
 
@@ -63,17 +67,22 @@ def run_controller(
     if is_launched:
         leave_signals_to_parent()
     role = Role(has_controller=True, is_launched=is_launched)
-    run = prepare(config, faults, run_dir, role).run
-    run = replace(run, file=started.shared) if joins else run
-    run = with_launch_facts(run, os.environ)
     own = name or f"{socket.gethostname()}-{os.getpid()}"
     pods = AgentPods.find(config.kubernetes, os.environ)
-    # A launcher shows the journal itself.
-    shown = nullcontext(lambda _: None) if is_launched else shown_leader(config, own, pods, notify)
-    with shown as listener:
-        ended = asyncio.run(
-            serve_controller(run, config.store, own, notify, listener, pods, lingers=lingers)
-        )
+
+    def launch(config: RunConfig) -> object:
+        run = prepare(config, faults, run_dir, role).run
+        run = replace(run, file=started.shared) if joins else run
+        run = with_launch_facts(run, os.environ)
+        # A launcher shows the journal itself.
+        silent = nullcontext(lambda _: None)
+        with silent if is_launched else shown_leader(config, own, pods, notify) as listener:
+            return asyncio.run(
+                serve_controller(run, config.store, own, notify, listener, pods, lingers=lingers)
+            )
+
+    has_launcher = is_launched or VARIABLE in os.environ
+    ended = launch(config) if has_launcher else _launch_as_asked(launch, config, started, notify)
     return ended if isinstance(ended, Finish) else None
 
 
@@ -107,24 +116,64 @@ def run_agent(
         notify(f"The running job has no node {node}, so this agent stays idle until SIGTERM.")
         asyncio.run(_until_signal())
         return None
-    _check_node(config, node)
     join_stored_job(config, run_dir)
     role = Role(range(node, node + 1), host, is_launched=is_launched)
-    run = prepare(config, faults, run_dir, role).run
-    run = replace(run, file=started.shared) if joins else run
-    own = host or own_address(config.cluster.network, config.store.endpoints[0].rpartition(":")[0])
-    # A wrong name must fail before the job's settings are stored.
-    snapshot_hosts(own, config.cluster.network, config.cluster.snapshot_network)
-    kube_node = os.environ.get(KUBE_NODE, "")
-    # A launcher shows the ranks' log itself.
-    shown = (
-        nullcontext(notify) if is_launched else shown_node(config, run.logs, node, STDOUT, notify)
-    )
-    with shown as say:
-        ended = asyncio.run(
-            serve_agent(run, config.store, node, own, say, lingers=lingers, kube_node=kube_node)
+
+    def launch(config: RunConfig) -> object:
+        # Without its hooks, a job no longer has the optional nodes of parallel.max_replicas.
+        _check_node(config, node)
+        run = prepare(config, faults, run_dir, role).run
+        run = replace(run, file=started.shared) if joins else run
+        own = host or own_address(
+            config.cluster.network, config.store.endpoints[0].rpartition(":")[0]
         )
+        # A wrong name must fail before the job's settings are stored.
+        snapshot_hosts(own, config.cluster.network, config.cluster.snapshot_network)
+        kube_node = os.environ.get(KUBE_NODE, "")
+        # A launcher shows the ranks' log itself.
+        shown = (
+            nullcontext(notify)
+            if is_launched
+            else shown_node(config, run.logs, node, STDOUT, notify)
+        )
+        with shown as say:
+            return asyncio.run(
+                serve_agent(run, config.store, node, own, say, lingers=lingers, kube_node=kube_node)
+            )
+
+    ended = launch(config) if is_launched else _launch_as_asked(launch, config, started, notify)
     return ended if isinstance(ended, Stop | Departure) else None
+
+
+def _launch_as_asked(
+    launch: Callable[[RunConfig], object],
+    config: RunConfig,
+    file: JobFile,
+    notify: Callable[[str], None],
+) -> object:
+    """Take part in the job's present launch and in those that it asks for. Return the last end."""
+    from everstep.elastic.launch.serve import reached, relaunch_in
+    from everstep.elastic.store.open import open_store
+
+    async def present_request() -> Relaunch | None:
+        async with asyncio.timeout(STORE_SECONDS), open_store(config.store, Path(os.devnull)) as at:
+            return await stored_relaunch(at, config.job)
+
+    async def next_request() -> Relaunch | None:
+        async with reached(config.store, Path(os.devnull), notify) as store:
+            return await next_launch(store, config.job, file.shared)
+
+    request = None
+    if loop_of(config).restarts_ranks:
+        # A problem with the store recurs when the process joins, and is reported then.
+        with suppress(OSError, StoreUnavailable, StoreRefused):
+            request = asyncio.run(present_request())
+    while True:
+        ended = launch(relaunched(config, request) if request else config)
+        request = asyncio.run(next_request()) if relaunch_in(ended) else None
+        if request is None:
+            return ended
+        notify(f"Job {config.job} is launched again, because {request.reason}.")
 
 
 def node_number(node: str, environment: Mapping[str, str], host_name: str) -> int:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.trainer.config.file import load_settings, merged, overridden
+from everstep.trainer.config.file import ConfigError, load_settings, merged, overridden
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
@@ -29,8 +29,10 @@ from everstep.trainer.launch.megatron.flags import (
     why_unread,
     without_hooks,
 )
+from everstep.trainer.launch.megatron.hints import hint_for_command
 from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.preflight import count_accelerators
+from everstep.trainer.model.in_subprocess import Inconclusive
 
 
 @dataclass(frozen=True)
@@ -108,7 +110,14 @@ class Launch(Command):
         flags = self._flags(script)
         settings = job_settings(script, flags, self._given("health"))
         settings["cluster"] = {name: count for name, count in cluster.items() if count}
-        config = self._loaded(settings)
+        try:
+            config = self._loaded(settings)
+        except ConfigError as error:
+            is_in_doubt = flags.start.is_guessed or settings["megatron"].get("why_no_hooks")
+            if is_in_doubt and not self._why_unread:
+                # The read may be to blame, and must not move the job to everstep's loop.
+                raise Inconclusive(str(error)) from None
+            raise
         check_against_flags(config, script, flags)
         missing = flags.missing and f"On this machine, {flags.missing}."
         notes = filter(None, (*flags.notes, missing, ignored_tolerance(config)))
@@ -117,7 +126,14 @@ class Launch(Command):
     def _flags(self, script: Script) -> Flags:
         if self._why_unread:
             return without_hooks(script, self._why_unread)
-        flags = read_flags(script)
+        flags = hint_for_command(
+            read_flags,
+            script,
+            self.run_dir,
+            # Hooks would refuse this setting.
+            may_guess=not self._given("megatron").get("resume_arguments"),
+            is_dry_run=self.is_dry_run,
+        )
         if self.run_dir is None:
             return flags
         first = first_save(script, flags.settings, self.run_dir, has_other_nodes=self.is_allocated)

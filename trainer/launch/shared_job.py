@@ -22,10 +22,12 @@ from everstep.elastic.launch.refusals import describe_refusals, read_refusals
 from everstep.elastic.launch.stored_job import NoJob, Notify
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.protocol.keys import settings_key
+from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import Store, StoreUnavailable
 from everstep.health.node_signals import Unreachable
+from everstep.trainer.config.facts import with_earlier_correction
 from everstep.trainer.config.file import ConfigError
 from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.run import RunConfig
@@ -47,7 +49,8 @@ def for_agent(short: ShortJob, run_dir: Path) -> RunConfig:
             config = short.completed_by(stored)
             if for_workers(config, run_dir).model_dump(mode="json") == stored:
                 return config
-    return read_short_job(short, run_dir, has_other_nodes=True)
+    config = read_short_job(short, run_dir, has_other_nodes=True)
+    return with_earlier_correction(config, read_config(run_dir))
 
 
 def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
@@ -89,7 +92,10 @@ def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:
             return stored
 
     with page.served(short.metrics):
-        return short.completed_by(asyncio.run(wait()))
+        stored = asyncio.run(wait())
+    # A job that has lost its hooks has also dropped those of the file's settings that need them.
+    is_corrected = stored["megatron"].get("facts_from", "read") != "read"
+    return short.as_running(stored) if is_corrected else short.completed_by(stored)
 
 
 async def _why_no_agent(store: Store, job: str) -> str:

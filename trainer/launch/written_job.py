@@ -27,6 +27,7 @@ from everstep.trainer.config.short_job import is_short, short_job
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.flags import check_against_flags, read_flags, try_own_loop
+from everstep.trainer.launch.megatron.hints import hint_for_file
 from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.script_command import read_short_job
 
@@ -112,7 +113,8 @@ class _WrittenJob(Command):
             return ScriptJob(self._loaded(self.settings), [])
         open_script(self.script)
         if loop == "megatron":
-            config, flags = self._loaded(self.settings), read_flags(self.script)
+            config = self._loaded(self.settings)
+            flags = hint_for_file(read_flags, config)
             if why := flags.settings["megatron"].get("why_no_hooks"):
                 # Unlike a ModelRefused, this does not move the job to everstep's loop.
                 raise ValueError(lost_hooks(why))

@@ -68,6 +68,8 @@ class Start(msgspec.Struct, frozen=True):
     """The environment variables that Megatron needs, and that the command lacks."""
     execs: int = 0
     """How often the script replaces itself with a new Python before it trains."""
+    is_guessed: bool = False
+    """Whether its read has failed, so that nobody knows what it imports or generates."""
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -320,7 +322,8 @@ class _FolderAsItWas(FileFinder):
             if path in snapshot.files:
                 return spec_from_file_location(fullname, path)
         # During the trial run of a job, its script may still generate modules.
-        is_closed = snapshot.is_complete and self.path in snapshot.folders
+        has_run = snapshot.is_complete and not snapshot.start.is_guessed
+        is_closed = has_run and self.path in snapshot.folders
         if found and not (is_closed and isinstance(found.loader, SourceFileLoader)):
             return found
         if not _is_around_files(snapshot, stem):

@@ -221,6 +221,8 @@ class FinishEntry(JournalEntry, frozen=True, kw_only=True, tag="finish"):
     """The reason why the job ended."""
     stopped_by: str | UnsetType | None = UNSET
     """`command` after `everstep stop`, `sigint` after Ctrl-C, or null."""
+    unconfirmed: bool | UnsetType = UNSET
+    """True if the ranks found other settings in the script, so that this launch trained nothing."""
 
     @property
     def is_by_user(self) -> bool:

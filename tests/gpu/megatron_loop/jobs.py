@@ -164,6 +164,8 @@ def check_same_bits(job, stock, *, outcome="completed", first_step=0):
     """Assert that the job has every step of the run `stock` from `first_step` on, once, and ends on
     its weights and moments, and that the emulator found nothing new."""
     assert job.run.summary["outcome"] == outcome, job.run.output
+    assert not any(entry.get("unconfirmed") for entry in job.entries("finish")), job.run.output
+    assert "The ranks cannot confirm" not in job.run.output, job.run.output
     expected = {number - 1: step for number, step in stock.steps.items() if number > first_step}
     assert [line["step"] for line in job.run.steps] == list(expected), job.run.output
     for line in job.run.steps:

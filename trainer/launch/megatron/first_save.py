@@ -13,14 +13,13 @@ import msgspec
 from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.run_files.earlier_run import read_config
+from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.script import Script
-
-Sections = dict[str, dict[str, Any]]
 
 
 def first_save(script: Script, read: Sections, run_dir: Path, *, has_other_nodes: bool) -> str:
     """Return the --save of the run's earlier start, or else of the first node that read it."""
-    own, given = _save_in(read), _given(script)
+    own, given = _save_in(read), given_save(script)
     if earlier := _save_in(dict(read_config(run_dir))):
         return earlier
     if own and own != given and has_other_nodes:
@@ -49,7 +48,7 @@ def with_first_save(
     is_new_command: bool,
 ) -> Sections | None:
     """Return the settings with `first` as --save, or None unless the script alone changed it."""
-    now, given = _save_in(read), _given(script)
+    now, given = _save_in(read), given_save(script)
     if now in ("", first, given) or not Path(first).is_absolute():
         return None
     appends = bool(given) and now.startswith(given)
@@ -74,7 +73,7 @@ def _save_in(settings: Sections) -> str:
     return str(settings.get("checkpoint", {}).get("location", ""))
 
 
-def _given(script: Script) -> str:
+def given_save(script: Script) -> str:
     """Return the --save on the command line as an absolute path, or ""."""
     given = ""
     for before, word in pairwise(("", *script.arguments)):

@@ -9,13 +9,12 @@ from typing import Any, Final
 import msgspec
 
 from everstep.elastic.config.health import PAIRS
-from everstep.elastic.launch.code import Code
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.facts import facts_without_hooks
 from everstep.trainer.config.megatron_checks import disagreements
 from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
-from everstep.trainer.config.run import MOST_STEPS, RunConfig
+from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import SCRIPT_MODEL, Script, job_name
-from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.megatron.command_form import python_prefix, variables_for_reading
 from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
@@ -64,21 +63,7 @@ def why_unread(script: Script, protection: str) -> str:
 
 def without_hooks(script: Script, why: str) -> Flags:
     """Return the settings of a job that everstep can only restart, with a replica for each rank."""
-    ranks = script.world_size or 1
-    settings: dict[str, dict[str, Any]] = {
-        "script": {"world_size": ranks},
-        "parallel": {"tensor": 1, "pipeline": 1, "replicas": ranks},
-        "megatron": {"why_no_hooks": why, "why_not_fewer": "everstep only restarts its command"},
-        # The planner needs some batch.
-        "train": {
-            "steps": MOST_STEPS,
-            "global_batch_size": ranks,
-            "micro_batch_size": 1,
-            "seq_length": 1,
-        },
-        "checkpoint": {"every_seconds": None},
-    }
-    return Flags(settings, [], (), ())
+    return Flags(facts_without_hooks(script.world_size or 1, why), [], (), ())
 
 
 def read_flags(script: Script, *folders: str) -> Flags:
@@ -113,6 +98,8 @@ def keeping_save(
     """Return `flags` with the run's `first` --save, if the script names a new one each time."""
 
     def read_again() -> dict[str, dict[str, Any]]:
+        if flags.start.is_guessed:
+            return flags.settings
         # A script may number its runs by the directories that it finds, or insist on a new one.
         try:
             again = read_flags(script, *flags.folders).settings
@@ -175,22 +162,6 @@ def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None
             "and fail. Generate the job file again with `everstep megatron --dry-run`.",
             file=sys.stderr,
         )
-
-
-def job_code(config: RunConfig) -> Code | None:
-    """Return the frozen copy of the user's source files that the job runs. Raises ModelRefused.
-
-    Finding the imported files requires running the script. That run is skipped if this process or
-    another process of the job has already collected all files.
-    """
-    script = config.script.called
-    assert script is not None
-    open_script(script)
-    if (kept := snapshot.current()) is not None and kept.is_complete:
-        return final_code((), ())
-    flags = read_flags(script)
-    check_against_flags(config, script, flags)
-    return final_code(flags.files, flags.search_path, flags.imports, flags.start)
 
 
 def _deadlines(given: dict[str, Any]) -> dict[str, float]:

@@ -14,7 +14,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
-from everstep.elastic.protocol.journal.job import RestartEntry
+from everstep.elastic.protocol.journal.job import FinishEntry, RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
@@ -47,6 +47,7 @@ class History:
         journal = read_brief_journal(run_dir) if run_dir else BriefJournal([], [], None)
         journaled = Journaled()
         starts: list[int] = []
+        earlier_starts = 0
         self.update: Mapping[str, Any] | None = None
         self.last_at = journal.last_at or 0.0
         self.has_rolled_back = False
@@ -60,6 +61,9 @@ class History:
                     self.update = {"id": entry.id, "settings": entry.settings}
                 case RestartEntry():
                     self.update, self.has_rolled_back = entry.update or None, False
+                    earlier_starts = len(starts)
+                case FinishEntry(unconfirmed=True):
+                    del starts[earlier_starts:]
                 case RollbackEntry():
                     self.has_rolled_back = True
         journaled.forget_failed_start()

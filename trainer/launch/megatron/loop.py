@@ -25,7 +25,7 @@ from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
-from everstep.trainer.launch.megatron.flags import job_code
+from everstep.trainer.launch.megatron.hints import job_code
 from everstep.trainer.launch.megatron.history import History
 from everstep.trainer.launch.megatron.resume import look_at_save, start_problems
 from everstep.trainer.launch.megatron.start import MegatronStart
@@ -103,11 +103,14 @@ class MegatronLoop(Loop[MegatronStart]):
             loop="megatron",
             obstacles=obstacles_of(config),
         )
-        problems = [] if role.is_launched else list(start_problems(found, config, run_dir))
+        problems = [] if role.is_launched else list(self._start_problems(found, run_dir))
         assert config.script.called is not None
         if role.nodes and (missing := missing_program(config.script.called)):
             problems.append(missing)
         return Prepared(config, run, found), problems
+
+    def _start_problems(self, found: MegatronStart, run_dir: Path) -> Iterator[str]:
+        return start_problems(found, self.config, run_dir)
 
     def _code(self, role: Role) -> Code | None:
         # Importing the script may need a GPU's driver, which a controller's own host may lack.

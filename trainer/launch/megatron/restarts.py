@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from everstep.elastic.faults.schema import Fault, FaultInjection, NodeTarget, SlotTarget
@@ -10,8 +11,8 @@ from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.megatron.loop import MegatronLoop
 from everstep.trainer.launch.megatron.start import MegatronStart
-from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.resume import NotResumable
+from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.resume import NotResumable, earlier_run
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.script import snapshot
 from everstep.trainer.views.plan_megatron import restart_after_a_loss
@@ -34,15 +35,26 @@ class RestartsLoop(MegatronLoop):
 
     def find_start(self, run_dir: Path, role: Role) -> MegatronStart | None:
         """Refuse a run whose newest state only the hooks could find."""
-        if (found := super().find_start(run_dir, role)) is None:
+        if not (role.has_controller or role.reads_run):
             return None
-        if found.earlier is not None and found.earlier.committed_steps:
+        new = None if role.existing is None else role.existing is Existing.REFUSE
+        earlier = earlier_run(run_dir, new, self.config.checkpoint.timeout_seconds)
+        megatron = self.config.megatron
+        # A job gives up its hooks only where the plain command resumes the run.
+        is_meant = megatron.protection == "restarts" or megatron.facts_from != "read"
+        had_none = earlier is not None and earlier.config.get("megatron", {}).get("why_no_hooks")
+        if earlier is not None and earlier.committed_steps and not (is_meant or had_none):
             raise NotResumable(
                 f"The run in {run_dir} has followed its steps so far, but can now only be "
-                f"restarted, because {self.config.megatron.why_no_hooks}. To accept that, choose "
-                "another --run-dir, and have the script load the run's checkpoint."
+                f"restarted, because {megatron.why_no_hooks}. To accept that, give --set "
+                "megatron.protection=restarts, and have the script load the run's checkpoint."
             )
-        return _CommandStart(found.earlier)
+        return _CommandStart(earlier)
+
+    def _start_problems(self, found: MegatronStart, run_dir: Path) -> Iterator[str]:
+        """Ignore the --save of a run that had hooks, since only the script knows it now."""
+        earlier = found.earlier and replace(found.earlier, config={})
+        return super()._start_problems(replace(found, earlier=earlier), run_dir)
 
     def _code(self, role: Role) -> None:
         """Keep no copy of the code, because the command reads its files itself."""

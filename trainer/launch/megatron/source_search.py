@@ -21,6 +21,9 @@ _MAY_LEAD_THERE: Final = re.compile(
 _IMPORTS_IT: Final = re.compile(rb"""(import |from |["'])(megatron|everstep)\b""")
 _IMPORT: Final = re.compile(rb"(?:^|[;:])[ \t]*(?:from +(\w+)\S* +import|import +([\w., ]+))", re.M)
 _CALLS_A_LOOP: Final = re.compile(rb"\b(pretrain|finetune|everstep(\.| import .*)train)\b")
+_CALLS_OWN_LOOP: Final = re.compile(rb"\beverstep(\.| import .*)train\b")
+_RUNS_MEGATRON_LM: Final = re.compile(rb"megatron\.training|\brunpy\b")
+_EXECS: Final = re.compile(rb"\bexec[lv]p?e?\(")
 _UNRELATED: Final = sys.stdlib_module_names | {"torch", "numpy"}
 
 
@@ -39,7 +42,21 @@ def may_use_megatron(code: Snapshot) -> bool:
 
 def names_a_loop(code: Snapshot) -> bool:
     """Return whether the script's own files mention `pretrain`, `finetune` or `everstep.train`."""
-    return any(_CALLS_A_LOOP.search(code.files[path]) for path in _own_files(code).values())
+    return _mentions(code, _CALLS_A_LOOP)
+
+
+def calls_own_loop(code: Snapshot) -> bool:
+    """Return whether the script's own files mention `everstep.train`."""
+    return _mentions(code, _CALLS_OWN_LOOP)
+
+
+def runs_megatron_lm_itself(code: Snapshot) -> bool:
+    """Return whether the script seems to use Megatron-LM in its own process, where hooks see it."""
+    return _mentions(code, _RUNS_MEGATRON_LM) and not _mentions(code, _EXECS)
+
+
+def _mentions(code: Snapshot, pattern: re.Pattern[bytes]) -> bool:
+    return any(pattern.search(code.files[path]) for path in _own_files(code).values())
 
 
 def _own_files(code: Snapshot) -> dict[str, str]:

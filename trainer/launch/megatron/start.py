@@ -29,6 +29,7 @@ from everstep.trainer.config.updated import updated
 from everstep.trainer.launch.resume import (
     Resumable,
 )
+from everstep.trainer.script import snapshot
 
 ANEW: Final = "To start again from the initial weights, choose another --save and --run-dir."
 
@@ -101,6 +102,10 @@ class MegatronStart(Resumable):
     def is_done(self, config: RunConfig) -> bool:
         """Return whether the run has completed its steps, allowing for any `everstep update`."""
         if self.earlier is None or (self.is_ordered and self.abandoned):
+            return False
+        code = snapshot.current()
+        if config.megatron.facts_from != "read" or (code is not None and code.start.is_guessed):
+            # Only the ranks can tell whether the script now asks for more steps.
             return False
         # Another command may have more to do after the last step, such as a longer evaluation.
         before = self.earlier.config.get("script", {}).get("arguments", config.script.arguments)

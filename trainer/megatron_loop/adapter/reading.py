@@ -64,7 +64,9 @@ _NEEDS_GPU: Final = re.compile(
     "|CUDA_VISIBLE_DEVICES|no CUDA-capable"
 )
 """The errors, and the failing lines, that show that a script needs a real GPU."""
-_MISTAKES: Final = (SyntaxError, NameError, ImportError)
+_NOT_OF_STAND_INS: Final = (SyntaxError, NameError, ImportError, OSError)
+_CHECKS: Final = ("__post_init__", "validate", "finalize")
+"""The methods in which Megatron and Bridge reject a configuration."""
 _ENDED: Final = f"the script ended without calling pretrain; {CALL_PRETRAIN}"
 
 
@@ -83,7 +85,7 @@ class Findings:
 
 End = Callable[[Namespace | BaseException], NoReturn]
 """Ends the process with the validated flags. It gets NoHooks instead if the script can only be
-restarted, and ModelRefused if it cannot run at all."""
+restarted, ModelRefused if it cannot run at all, and Inconclusive if the read has merely failed."""
 
 
 def read(script: Script, stand_ins: StandIns, found: Findings, end: End) -> NoReturn:
@@ -106,14 +108,15 @@ def _outcome_after(
 ) -> Namespace | BaseException:
     """Judge the error that stopped a script, which has asked in vain for `missed`.
 
-    The job is refused only if nothing suggests that the read itself caused the error.
+    Only a mistake that the read cannot have caused refuses the job.
     """
     if isinstance(error, Called):
         return ModelRefused(f"{script.path} calls everstep.train, which needs --loop everstep.")
     if isinstance(error, ModelRefused | NoHooks) or bug_in(error):
         return error
+    asks_for_help = bool({"-h", "--help"} & {*script.arguments})
     if type(error) is SystemExit:
-        if not (error.code or {"-h", "--help"} & {*script.arguments}):
+        if not (error.code or asks_for_help):
             return NoHooks(_ENDED)
         # The script may have turned an exception into its exit code.
         error = error.__context__ or error
@@ -131,13 +134,13 @@ def _outcome_after(
             f"The flags are valid, but the script was not checked to its end: {said}"
         )
         return args
-    hint = "If torchrun runs it, --set megatron.protection=restarts starts it without this check."
-    refusal = refusal_for(error, f"{problem}\n{hint}")
+    is_mistake = isinstance(error, SyntaxError) or asks_for_help or _check_a_config(frames)
+    refusal = refusal_for(error, problem) if is_mistake else Inconclusive(problem)
     if frames and _NEEDS_GPU.search(f"{said} {frames[-1].line}"):
         missed = "a GPU"
     elif isinstance(error, torch.distributed.DistError):
         missed = "the other ranks"
-    elif isinstance(refusal, Inconclusive) or isinstance(error, _MISTAKES):
+    elif isinstance(error, _NOT_OF_STAND_INS):
         return refusal
     if not (missed and frames):
         return refusal
@@ -146,6 +149,10 @@ def _outcome_after(
         f"line {frames[-1].lineno} of {frames[-1].filename}); {CALL_PRETRAIN}, and leave that "
         "code out while TORCHELASTIC_RUN_ID is `read`"
     )
+
+
+def _check_a_config(frames: list[traceback.FrameSummary]) -> bool:
+    return any(frame.name in _CHECKS and "/megatron/" in frame.filename for frame in frames)
 
 
 def _with_callers(error: BaseException) -> BaseException:

@@ -137,10 +137,13 @@ def test_a_script_that_picks_its_gpu_by_the_device_count_is_read_to_its_end():
     assert "ended without calling pretrain" in job.config.megatron.why_no_hooks
 
 
-def test_a_script_that_needs_a_gpu_at_once_gets_restarts_but_a_broken_one_is_refused():
+def test_a_script_whose_read_fails_gets_restarts_but_a_syntax_error_is_refused():
     Path("train.py").write_text("import torch, everstep\ntorch.zeros(1).cuda()")
     launch = Launch("train.py", [], 2, loop="megatron")
     assert "without a GPU" in launch.job().config.megatron.why_no_hooks
     Path("broken.py").write_text("import everstep\nraise ValueError('CUDA graphs need X')")
-    with pytest.raises(ValueError, match="graphs need X"):
-        Launch("broken.py", [], 2, loop="megatron").job()
+    launch = Launch("broken.py", [], 2, loop="megatron")
+    assert "graphs need X" in launch.job().config.megatron.why_no_hooks
+    Path("typo.py").write_text("import everstep\n(")
+    with pytest.raises(ValueError, match="SyntaxError"):
+        Launch("typo.py", [], 2, loop="megatron").job()

@@ -16,7 +16,7 @@ from everstep.trainer.launch.own_loop.script_job import Read
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
-from everstep.trainer.model.in_subprocess import refusal_for
+from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import snapshot
 
 RELEASED_RUN = Path(__file__).parents[3] / "released/3005860/megatron/runs/focal"
@@ -200,8 +200,41 @@ def test_an_io_error_does_not_decide_the_loop(machine, is_wrapped):
     stale, wrapper = OSError(errno.ESTALE, "Stale file handle"), RuntimeError("no tokenizer")
     wrapper.__context__ = stale
     machine.refusals["megatron"] = refusal_for(wrapper if is_wrapped else stale, str(stale))
-    with pytest.raises(ModelRefused, match=r"Stale file handle\n.* --loop everstep"):
-        machine.loop()
+    assert "Stale file handle" in machine.launch().job().config.megatron.why_no_hooks
+    with pytest.raises(ModelRefused, match=r"Stale file handle\n.* level `restarts`"):
+        machine.written()
+
+
+def test_settings_that_need_hooks_do_not_move_a_job_without_any_to_eversteps_loop(machine):
+    machine.why_no_hooks = "everstep has a bug"
+    with pytest.raises(ModelRefused, match=r"cannot skip .* everstep has a bug"):
+        machine.loop("data.leave_out=[5]")
+
+
+def test_a_failed_read_takes_its_hint_from_the_job_file_or_the_run(machine):
+    path = machine.written()
+    config = machine.launch().job().config
+    machine.has_run(machine.save / "run", config.model_dump(mode="json"))
+    machine.refusals["megatron"] = Inconclusive("the pool's files are missing")
+    snapshot.release()
+    assert machine.launch(run_dir=machine.save / "run").job().config == config
+    assert snapshot.current().start.is_guessed
+    assert load_for(Use(trains=True), path, []).parallel == config.parallel
+
+
+def test_the_command_line_gives_no_hooks_to_a_job_that_was_set_up_without_any(machine, monkeypatch):
+    def read(script):
+        if script.path == str(machine.script):
+            raise Inconclusive("the pool's files are missing")
+        return machine.read_flags(script)
+
+    monkeypatch.setattr(script_command, "read_flags", read)
+    machine.script.write_text("import megatron.training")
+    assert machine.launch().job().config.parallel.tensor == 2
+    plain = machine.launch("megatron.resume_arguments=--resume").job().config
+    assert plain.megatron.why_no_hooks
+    machine.has_run(machine.save / "run", plain.model_dump(mode="json"))
+    assert machine.launch(run_dir=machine.save / "run").job().config.megatron.why_no_hooks
 
 
 def test_a_refusal_that_only_quotes_an_io_error_decides_the_loop(machine):

@@ -14,10 +14,14 @@ import pytest
 from everstep.elastic.linux import landlock
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.trainer.config.script import Script
+from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.megatron.flags import read_flags
 from everstep.trainer.launch.script_command import Launch
+from everstep.trainer.model import in_subprocess
+from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.execs import parse_exec
+from tests.measuring import in_a_new_process
 
 IMPORTS = "import atexit, os, shutil, subprocess, sys, tempfile\nfrom pathlib import Path\n"
 TRAINS = "torch.autograd.backward([])"
@@ -70,7 +74,7 @@ def test_a_script_sees_its_changes_to_files_and_nobody_else_does(habit):
     command = [sys.executable, "-c", IMPORTS + habit + SHOWS_FILES]
     plain = subprocess.run(command, cwd=copy, capture_output=True, text=True).stderr.strip()
     # In hex, the message names no new file, which would have the script read again.
-    with pytest.raises(ValueError, match=f"began: {plain.encode().hex()}\n"):
+    with pytest.raises(ValueError, match=f"began: {plain.encode().hex()}$"):
         finding(habit + SHOWS_FILES.replace("str(found)", "str(found).encode().hex()"))
     assert files() == before
 
@@ -104,8 +108,13 @@ assert subprocess.check_output("mktemp > /dev/null && cat link", shell=True) == 
     assert files() == before
 
 
-def test_a_folder_that_another_program_needs_is_created_with_a_warning():
+def test_a_folder_that_another_program_needs_is_created_only_for_an_update(monkeypatch):
     source = "shutil.rmtree('old'); os.mkdir('out'); assert not os.system('touch out/a')"
+    with pytest.raises(Inconclusive, match="AssertionError"):
+        read_flags(script(source))
+    assert not Path("out").exists()
+    monkeypatch.setenv(MAY_CREATE_FILES, "1")
+    monkeypatch.setattr(in_subprocess, "_ask", in_a_new_process)
     (note,) = read_flags(script(source)).notes
     assert f"has created {Path('out').absolute()}," in note and Path("old/deep/data").exists()
 

@@ -41,6 +41,11 @@ class Baseline:
         if self.decides:
             store.set(_KEY, zlib.compress(msgspec.json.encode(self._read())))
 
+    @property
+    def is_new(self) -> bool:
+        """Whether this is rank 0, and the job has not yet trained with its command."""
+        return self._must_write
+
     @cached_property
     def _old(self) -> dict[str, Values]:
         return msgspec.json.decode(zlib.decompress(self._store.get(_KEY)), type=dict[str, Values])

@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.final_flags import BRIDGE_FINAL_FLAGS, FINAL_FLAGS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
+    NewOptimizers,
+    UneditedFlags,
+)
 from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
 from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
@@ -15,8 +20,8 @@ _BUILDER = "megatron.core.datasets.blended_megatron_dataset_builder:BlendedMegat
 _NAME = "keeping the flags and data of the start"
 _WITHOUT = "A recovery adopts edits of the files that the script reads."
 _OF_BOTH_LOOPS: Final = {
-    f"{_BUILDER}.build?": SameInputs.build_datasets,
-    "build_pretraining_data_loader(dataset)?": SameInputs.build_loader,
+    f"{_BUILDER}.build from 0.13": SameInputs.build_datasets,
+    "build_pretraining_data_loader(dataset) from 0.13": SameInputs.build_loader,
     "train": SameInputs.train,
 }
 
@@ -30,6 +35,8 @@ SAME_INPUTS: Final = Feature(
             **_OF_BOTH_LOOPS,
         },
         InitialWeights: {VALIDATE: InitialWeights.validate},
+        UneditedFlags: {VALIDATE: UneditedFlags.validate},
+        NewOptimizers: {"torch.optim:Optimizer.__init__": NewOptimizers.build},
     },
 )
 
@@ -39,6 +46,7 @@ BRIDGE_SAME_INPUTS: Final = Feature(
     hooks={
         SameInputs: {bridge_config.VALIDATE: SameInputs.validate_bridge, **_OF_BOTH_LOOPS},
         InitialWeights: {bridge_config.VALIDATE: InitialWeights.validate_bridge},
+        UneditedFlags: {bridge_config.VALIDATE: UneditedFlags.validate_bridge},
     },
 )
 
@@ -52,3 +60,8 @@ PLANNED_WORLD: Final = Feature(
         }
     },
 )
+
+
+def confirming(*, is_bridge: bool) -> list[Feature]:
+    """Return the features that report the script's flags, around the hooks that edit them."""
+    return [BRIDGE_FINAL_FLAGS if is_bridge else FINAL_FLAGS]

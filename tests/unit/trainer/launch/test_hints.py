@@ -1,0 +1,146 @@
+"""What a job assumes about its script, when ranks contradict that, and what is launched then."""
+
+import asyncio
+import json
+from pathlib import Path
+
+import pytest
+import yaml
+
+from everstep.elastic.launch.joining import next_launch, started_file, stored_relaunch
+from everstep.elastic.protocol.keys import encode, file_key, stop_key
+from everstep.elastic.protocol.messages import Relaunch, Stop
+from everstep.elastic.store.memory import MemoryStore
+from everstep.trainer.config.facts import (
+    facts_in,
+    relaunched,
+    with_earlier_correction,
+    with_facts_of,
+)
+from everstep.trainer.config.file import load, merged
+from everstep.trainer.config.script import Script
+from everstep.trainer.config.updated import with_settings
+from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
+from everstep.trainer.launch.prepare import RunRefused, all_settings, prepare
+from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.megatron_loop.rank.differences import Comparison
+from tests.unit.trainer.launch.test_megatron_start import job, saved  # noqa: F401
+
+FACTS = {
+    "script": {"world_size": 8},
+    "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
+    "megatron": {},
+    "train": {
+        "steps": 100,
+        "global_batch_size": 8,
+        "micro_batch_size": 1,
+        "seq_length": 8,
+        "dtype": "bfloat16",
+    },
+    "checkpoint": {"location": "/save", "every_steps": 10},
+}
+TP4 = {"parallel": {"tensor": 4, "replicas": 2}}
+RELEASED = [
+    path
+    for path in sorted(Path(__file__).parents[3].glob("released/**/config.yaml"))
+    if yaml.safe_load(path.read_text()).get("script", {}).get("loop") == "megatron"
+]
+
+
+def config_of(changes):
+    return config_of_flags(Script("/train.py", (), 8), Flags(merged(FACTS, changes), [], (), ()))
+
+
+def loads(**flags):
+    return {"megatron": {"load": flags}}
+
+
+def saves(folder):
+    return {"checkpoint": {"location": folder}} | loads(folder=folder)
+
+
+def differences(hinted, real, in_load=None, **plan):
+    usual = {"iteration": 0, "resumes": False, "is_full_size": True, "is_guessed": False}
+    comparison = Comparison(hint=config_of(hinted), **usual | plan)
+    return comparison.differences(comparison.settled(merged(FACTS, real)), in_load)
+
+
+@pytest.mark.parametrize(
+    ("hinted", "real", "plan"),
+    [
+        ({}, {}, {}),
+        (saves("/runs/0601/ckpt"), saves("/runs/0602/ckpt"), {}),
+        (saves("/runs/red"), saves("/runs/blue"), {"resumes": True, "is_guessed": True}),
+        ({}, loads(folder="/save"), {}),
+        (loads(folder="/save"), {}, {}),
+        (loads(folder="/save"), loads(folder="/save", step=4), {"iteration": 4, "in_load": 4}),
+        ({}, loads(finetune=True), {"resumes": True}),
+        (loads(folder="/a", finetune=True), loads(folder="/b", finetune=True), {"in_load": 4}),
+        ({}, {"train": {"global_batch_size": 4}}, {"is_full_size": False}),
+        ({"megatron": {"why_not_fewer": "old words"}}, {"megatron": {"why_not_fewer": "new"}}, {}),
+    ],
+)
+def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
+    assert differences(hinted, real, **plan) == []
+
+
+@pytest.mark.parametrize(
+    ("hinted", "real", "plan", "says"),
+    [
+        ({}, TP4, {"is_full_size": False}, "parallel.tensor is 4 instead of 2"),
+        (saves("/red"), saves("/blue"), {}, "--save is /blue instead of /red"),
+        (saves("/gpt3"), saves("/gpt3/0601"), {}, "--save is /gpt3/0601 instead of /gpt3"),
+        (loads(folder="/a"), loads(folder="/a"), {"in_load": 4}, "checkpoint of iteration 4"),
+        ({}, loads(step=4), {"resumes": True, "is_guessed": True}, "--ckpt-step is 4"),
+        ({}, {"megatron": {"neighbors": 8}}, {}, "megatron.neighbors is 8"),
+        ({}, {"megatron": {"why_not_fewer": "it must not"}}, {}, "it must not"),
+    ],
+)
+def test_a_wrong_hint_is_named_and_its_correction_is_confirmed(hinted, real, plan, says):
+    assert says in differences(hinted, real, **plan)[0]
+    again = relaunched(config_of(hinted), Relaunch("", json.dumps(merged(FACTS, real))))
+    assert differences(facts_in(all_settings(again)), real, **plan) == []
+
+
+@pytest.mark.parametrize("path", RELEASED, ids=lambda path: path.parents[2].name)
+def test_the_facts_of_a_released_run_can_be_taken_over(path):
+    assert with_facts_of(load(path), yaml.safe_load(path.read_text())) == load(path)
+
+
+def test_a_correction_serves_late_nodes_and_requeues_but_no_other_command():
+    config = config_of({})
+    again = relaunched(config, Relaunch("", json.dumps(merged(FACTS, TP4))))
+    assert with_facts_of(config, all_settings(again)) == again
+    assert with_earlier_correction(config, all_settings(again)).parallel.tensor == 4
+    other = with_settings(config, {"script.arguments": ["--lr", "1"]})
+    assert with_earlier_correction(other, all_settings(again)) == other
+
+
+def test_a_run_that_gives_up_its_hooks_keeps_its_directory_through_a_requeue(job):  # noqa: F811
+    def start(config):
+        return prepare(config, (), job.run_dir, Role.launcher(config, Existing.RESUME)).run
+
+    job.has_run(10, "checkpoint")
+    saved(job.save, 10)
+    config = job.config("rerun.on_correct_result=rollback", "parallel.min_replicas=2")
+    plain = relaunched(config, Relaunch("a hook has failed"))
+    with pytest.raises(RunRefused, match="has followed its steps so far"):
+        start(with_settings(plain, {"megatron.facts_from": "read"}))
+    earlier = yaml.safe_load(start(plain).inputs["config.yaml"])
+    assert start(with_earlier_correction(config, earlier)).obstacles.hooks == "a hook has failed"
+
+
+@pytest.mark.parametrize("file", [b"same", b"edited"])
+def test_the_store_keeps_a_request_for_one_launch_of_the_same_file(file):
+    async def check():
+        store = MemoryStore()
+        request = Relaunch("a hook has failed")
+        await store.put(file_key("job"), b"same")
+        await store.put(stop_key("job"), encode(Stop("", "interrupted", relaunch=request)))
+        assert await next_launch(store, "job", file) == (request if file == b"same" else None)
+        assert await store.get(stop_key("job")) is None
+        await store.put(stop_key("job"), encode(Stop("", "saved")))
+        await started_file(store, "job", file, print)
+        assert await stored_relaunch(store, "job") is None
+
+    asyncio.run(check())

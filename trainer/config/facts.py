@@ -1,0 +1,111 @@
+"""Exchanges the *facts* of a job on Megatron's loop: the settings that follow from its script."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from everstep.elastic.protocol.messages import Relaunch
+from everstep.trainer.config.file import ConfigError, explained, merged
+from everstep.trainer.config.run import MOST_STEPS, RunConfig
+from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
+
+Sections = dict[str, dict[str, Any]]
+
+
+def facts_without_hooks(ranks: int, why: str) -> Sections:
+    """Return the facts of a job that everstep can only restart, with a replica for each rank."""
+    return {
+        "script": {"world_size": ranks},
+        "parallel": {"tensor": 1, "pipeline": 1, "replicas": ranks},
+        "megatron": {"why_no_hooks": why, "why_not_fewer": "everstep only restarts its command"},
+        # The planner needs some batch.
+        "train": {
+            "steps": MOST_STEPS,
+            "global_batch_size": ranks,
+            "micro_batch_size": 1,
+            "seq_length": 1,
+        },
+        "checkpoint": {"every_seconds": None},
+    }
+
+
+def facts_in(settings: Mapping[str, Any]) -> Sections:
+    """Return the facts among a job's settings, such as those in a run's config.yaml."""
+    facts: Sections = {"script": {"world_size": settings["script"]["world_size"]}}
+    for section in "parallel", "megatron", "train", "checkpoint":
+        values = settings.get(section, {}).items()
+        facts[section] = {name: it for name, it in values if _is_fact(f"{section}.{name}")}
+    if facts["checkpoint"].get("every_steps") is None:
+        facts["checkpoint"]["every_seconds"] = None
+    return facts
+
+
+def facts_for_size(earlier: Mapping[str, Any], ranks: int) -> Sections | None:
+    """Return a run's facts for so many ranks, if these make whole replicas."""
+    facts = facts_in(earlier)
+    if why := facts["megatron"].get("why_no_hooks"):
+        return facts_without_hooks(ranks, why)
+    facts["megatron"].pop("facts_from", None)
+    parallel = facts["parallel"]
+    facts["script"]["world_size"] = ranks
+    parallel["replicas"], rest = divmod(ranks, parallel["tensor"] * parallel["pipeline"])
+    return facts if ranks and not rest else None
+
+
+def _is_fact(name: str) -> bool:
+    return name in FROM_FLAGS or scope_of(name).kind is Kind.RECORDED
+
+
+def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
+    """Return the job with these `facts` in place of all its own. Raises ConfigError."""
+    settings = config.model_dump(mode="json")
+    for section, names in facts_in(settings).items():
+        for name in names:
+            del settings[section][name]
+    if facts["megatron"].get("why_no_hooks") and source != "read":
+        # These need hooks, and their loss changes no sample.
+        del settings["parallel"]["min_replicas"], settings["parallel"]["max_replicas"]
+        del settings["rerun"]["on_correct_result"], settings["train"]["batch_tolerance"]
+    settings = merged(settings, facts)
+    settings["megatron"]["facts_from"] = source
+    with explained(f"The job that the ranks have found in {config.script.path}"):
+        # The dump has no password.
+        return RunConfig.model_validate(settings | {"store": config.store})
+
+
+def relaunched(config: RunConfig, request: Relaunch) -> RunConfig:
+    """Return the job that `request` asks for, whatever facts it had so far. Raises ConfigError."""
+    if request.facts:
+        return with_facts(config, json.loads(request.facts), "ranks")
+    return with_facts(config, facts_without_hooks(config.parallel.devices, request.reason), "ranks")
+
+
+def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> RunConfig:
+    """Keep what ranks have corrected in the `earlier` settings, if the command is the same.
+
+    A requeue would otherwise be misread again, or run into the same error of the hooks.
+    """
+    was_corrected = earlier.get("megatron", {}).get("facts_from", "read") != "read"
+    if not was_corrected or config.megatron.why_no_hooks or not _is_same_command(config, earlier):
+        return config
+    if facts := facts_for_size(earlier, config.parallel.devices):
+        # The batch may not suit another number of GPUs.
+        with suppress(ConfigError):
+            return with_facts(config, facts, "earlier_ranks")
+    return config
+
+
+def with_facts_of(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
+    """Give a process that joins a job with these `settings` that job's facts."""
+    if not _is_same_command(config, settings):
+        return config
+    return with_facts(config, facts_in(settings), settings["megatron"].get("facts_from", "read"))
+
+
+def _is_same_command(config: RunConfig, settings: Mapping[str, Any]) -> bool:
+    own = config.script.model_dump(mode="json", include={"loop", "path", "arguments"})
+    theirs = settings.get("script", {})
+    return config.on_megatron_loop and all(theirs.get(name) == it for name, it in own.items())

@@ -1,0 +1,147 @@
+"""Finds a hint of a script's facts, even if its read fails. The ranks confirm or correct it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from msgspec import structs
+
+from everstep.elastic.launch.code import Code
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.run_dir import CODE_FILE
+from everstep.health.formatting import gist
+from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.facts import facts_for_size, facts_in
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.job_code import final_code, open_script
+from everstep.trainer.launch.megatron import flags as megatron_flags
+from everstep.trainer.launch.megatron.first_save import given_save
+from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, without_hooks
+from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
+from everstep.trainer.model.in_subprocess import Inconclusive
+from everstep.trainer.script import snapshot
+
+Read = Callable[[Script], Flags]
+_ONLY_PARSES: Final = Path(__file__).parents[2] / "inspection/command_line_alone.py"
+_WHILE_READ: Final = "while TORCHELASTIC_RUN_ID is `read`"
+"""How the remedy ends if a script gets no hooks only because its read has failed."""
+
+
+def hint_for_command(
+    read: Read, script: Script, run_dir: Path | None, *, may_guess: bool, is_dry_run: bool
+) -> Flags:
+    """Return the facts of the read, or else of the run or the command line. Raises ModelRefused."""
+    flags, error = _try_read(read, script)
+    failure = error or _failure_in(flags)
+    if not failure:
+        return flags
+    save = flags.own_save or given_save(script)
+    run_dir = run_dir or (Path(save, "run") if save else None)
+    guess = _guess(read, script, run_dir) if may_guess else None
+    if guess is not None:
+        return _as_guess(guess, failure)
+    if error and is_dry_run:
+        # Its job file would keep the level `restarts` after the error is mended.
+        raise Inconclusive(f"{error}\nA start would run this command at the level `restarts`.")
+    if error:
+        flags.notes.append(f"WARNING: {error}")
+    return flags
+
+
+def hint_for_file(read: Read, config: RunConfig) -> Flags:
+    """Return the facts of the read, or else the job file's own. Raises ModelRefused."""
+    script = config.script.called
+    assert script is not None
+    flags, error = _try_read(read, script)
+    failure = error or _failure_in(flags)
+    if not failure:
+        return flags
+    # A job file lacks the variables that Megatron needs.
+    start = (_of_command_line(read, script) or flags).start
+    facts = facts_in(config.model_dump(mode="json"))
+    guess = _as_guess(Flags(facts, [], (), (), start=start), failure)
+    print(*guess.notes, file=sys.stderr)
+    return guess
+
+
+def job_code(config: RunConfig) -> Code | None:
+    """Return the frozen copy of the user's source files that the job runs. Raises ModelRefused.
+
+    Finding the imported files requires running the script. That run is skipped if this process or
+    another process of the job has already collected all files.
+    """
+    script = config.script.called
+    assert script is not None
+    open_script(script)
+    if (kept := snapshot.current()) is not None and kept.is_complete:
+        return final_code((), ())
+    flags = hint_for_file(megatron_flags.read_flags, config)
+    if config.megatron.facts_from == "read":
+        check_against_flags(config, script, flags)
+    return final_code(flags.files, flags.search_path, flags.imports, flags.start)
+
+
+def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
+    """Return the result of a read. After an error, return a job without hooks, and the error."""
+    try:
+        return read(script), ""
+    except Inconclusive as error:
+        code = snapshot.current()
+        if code is not None and calls_own_loop(code):
+            raise ModelRefused(str(error)) from None
+        last_line = gist(str(error).strip().splitlines()[-1])
+        why = f"the script cannot be read ({last_line}); let it reach pretrain {_WHILE_READ}"
+        return without_hooks(script, why), str(error).strip()
+
+
+def _failure_in(flags: Flags) -> str:
+    why: str = flags.settings["megatron"].get("why_no_hooks") or ""
+    return why.rpartition("; ")[0] if why.endswith(_WHILE_READ) else ""
+
+
+def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
+    earlier = read_config(run_dir) if run_dir else {}
+    if run_dir is None or earlier.get("script", {}).get("loop") != "megatron":
+        return _of_command_line(read, script)
+    has_hooks = not earlier.get("megatron", {}).get("why_no_hooks")
+    if not has_hooks:
+        return None
+    facts = facts_for_size(earlier, script.world_size)
+    if facts is None or tuple(earlier["script"]["arguments"]) != script.arguments:
+        parsed = _of_command_line(read, script)
+        save = parsed and parsed.settings["checkpoint"].get("location")
+        # The command line is newer, but the run would be refused if the script adds to its --save.
+        if facts is None or save == facts["checkpoint"].get("location"):
+            return parsed
+    start = snapshot.Start()
+    with suppress(OSError):
+        start = snapshot.read_archive(run_dir / CODE_FILE).start
+    return Flags(facts, [], (), (), start=start)
+
+
+def _of_command_line(read: Read, script: Script) -> Flags | None:
+    code = snapshot.current()
+    if code is None or not runs_megatron_lm_itself(code):
+        return None
+    arguments = code.home, *script.arguments
+    with suppress(ModelRefused):
+        flags = read(replace(script, path=str(_ONLY_PARSES), module=None, arguments=arguments))
+        if not flags.settings["megatron"].get("why_no_hooks"):
+            return flags
+    return None
+
+
+def _as_guess(flags: Flags, failure: str) -> Flags:
+    """Drop what only a read of the script could tell, such as the imports to preload."""
+    warning = (
+        "WARNING: The script could not be read in advance, so the job assumes its flags until the "
+        f"ranks confirm them. The read ended like this: {failure}"
+    )
+    start = structs.replace(flags.start, is_guessed=True)
+    return Flags(flags.settings, [warning, *flags.notes], (), tuple(sys.path), start=start)

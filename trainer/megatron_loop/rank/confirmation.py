@@ -1,0 +1,155 @@
+"""Has rank 0 confirm the facts that its job was launched with, at the place where a read stops.
+
+The other ranks need not wait for the result: without rank 0, they get past none of the collectives
+in Megatron's initialization, and so load and save nothing.
+"""
+
+from __future__ import annotations
+
+import json
+from argparse import Namespace
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from everstep.elastic.protocol.messages import Relaunch, ScriptRaised
+from everstep.elastic.worker.link import AgentLink
+from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
+from everstep.trainer.config.facts import Sections
+from everstep.trainer.config.megatron import LoadConfig, is_same_folder
+from everstep.trainer.megatron_loop.adapter import features, hooks
+from everstep.trainer.megatron_loop.adapter.facts import facts_of
+from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
+from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
+    NewOptimizers,
+    UneditedFlags,
+)
+from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
+from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN
+from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
+from everstep.trainer.megatron_loop.rank.differences import Comparison
+from everstep.trainer.script import snapshot
+
+_LOADING: Final = (
+    *FLAGS[Treatment.SELECTS].split(),
+    *FLAGS[Treatment.RESETS].split(),
+    *("load_optim", "load_rng"),
+)
+
+
+def confirm_facts(
+    assignment: Assignment,
+    link: AgentLink,
+    interruption: Interruption,
+    do_without_snapshots: Callable[[str], None],
+) -> None:
+    """Attach the hooks that confirm the facts. Rank 0 calls this until its command has trained."""
+    plan = assignment.snapshots
+    megatron = assignment.config.megatron
+    # Bridge builds its grids later, and on fewer GPUs they are of everstep's making.
+    lacks_grids = megatron.modules and (megatron.bridge or not assignment.has_all_replicas)
+    if not (plan.holders or plan.saves_first or plan.trial or lacks_grids):
+        _Confirmation(assignment, link, interruption, do_without_snapshots).attach()
+
+
+class _Confirmation:
+    def __init__(
+        self,
+        assignment: Assignment,
+        link: AgentLink,
+        interruption: Interruption,
+        do_without_snapshots: Callable[[str], None],
+    ) -> None:
+        self._assignment = assignment
+        self._link = link
+        self._interruption = interruption
+        self._do_without_snapshots = do_without_snapshots
+        code = snapshot.current()
+        self._start = code.start if code else snapshot.Start()
+        self._grids = Grids()
+        self._unedited = UneditedFlags()
+        self._has_flags = False
+        plan = assignment.snapshots
+        self._comparison = Comparison(
+            hint=assignment.config,
+            iteration=assignment.plan.resume_step,
+            resumes=assignment.plan.checkpoint is not None or plan.restore is not None,
+            is_full_size=assignment.has_all_replicas,
+            is_guessed=self._start.is_guessed,
+        )
+        has_history = assignment.plan.left_out or plan.abandoned or plan.update
+        self._needs_hooks = self._comparison.resumes or has_history
+        """Whether the plain command would train something else than this plan does."""
+
+    def attach(self) -> None:
+        hooks.attach(FinalFlags(self._confirm), self._grids, self._unedited)
+        if self._start.is_guessed and not self._needs_hooks:
+            hooks.attach(NewOptimizers(self._check_loop))
+
+    def _check_loop(self) -> None:
+        if not self._has_flags:
+            self._relaunch(Relaunch(f"the script has its own training loop; {CALL_PRETRAIN}"))
+
+    def _confirm(self, args: Namespace) -> None:
+        if self._has_flags:
+            return
+        self._has_flags = True
+        try:
+            why_no_hooks = features.why_no_hooks() if self._start.is_guessed else ""
+            facts = self._comparison.settled(self._facts(args))
+            differences = ", and ".join(self._comparison.differences(facts, self._in_load(facts)))
+        except Exception as error:
+            print(f"everstep: WARNING: The ranks cannot confirm the job's settings: {error!r}")
+            return
+        if why_no_hooks:
+            self._lower_level(why_no_hooks)
+        elif differences and self._comparison.is_second:
+            self._lower_level(
+                f"the script's flags change from one start to the next ({differences}); let it "
+                "choose the same ones each time"
+            )
+        elif differences:
+            self._relaunch(Relaunch(f"its ranks have found that {differences}", json.dumps(facts)))
+        elif why := facts["megatron"].get("why_no_snapshots"):
+            self._do_without_snapshots(why)
+
+    def _facts(self, args: Namespace) -> Sections:
+        """Derive the facts from the flags as they would be without this plan."""
+        config = self._assignment.config
+        edited = [*_LOADING] if self._comparison.resumes else []
+        if config.megatron.bridge:
+            is_loaded = is_same_folder(config.megatron.load.folder, config.checkpoint.location)
+            edited += ["save", "load"] if is_loaded else ["save"]
+        vars(args).update(
+            {name: it for name, it in self._unedited.values.items() if name in edited}
+        )
+        if not self._comparison.is_full_size:
+            args.world_size = config.parallel.devices
+        script = config.script.called
+        assert script is not None
+        facts = facts_of(
+            args, self._grids, script, execs=self._start.execs, torch_lacks=what_torch_lacks()
+        )
+        return facts.settings
+
+    def _in_load(self, facts: Sections) -> int | None:
+        # A run that resumes does not need its --load, and the load itself reports an outage.
+        if not self._comparison.resumes:
+            with suppress(OSError):
+                return LoadConfig.model_validate(facts["megatron"]["load"]).offered_iteration()
+        return None
+
+    def _lower_level(self, why: str) -> None:
+        if self._needs_hooks:
+            self._do_without_snapshots(why)
+        else:
+            self._relaunch(Relaunch(why))
+
+    def _relaunch(self, request: Relaunch) -> NoReturn:
+        plan = self._assignment.plan
+        sender = plan.generation, self._assignment.spec.member
+        self._link.send(ScriptRaised(*sender, plan.resume_step, request.reason, "", None, request))
+        # An exception would run the script's cleanup code.
+        self._interruption.stand_by()

@@ -1,0 +1,140 @@
+"""Compares the facts that a job was launched with, its *hint*, with those that rank 0 derives.
+
+A difference launches the job again, so whatever may differ in a sound start must not count.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import Any, Final
+
+from everstep.trainer.config.checkpoint_flags import SAVE, TRAINS_NOTHING, load_flags
+from everstep.trainer.config.facts import Sections
+from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
+from everstep.trainer.config.run import RunConfig
+from everstep.trainer.config.scopes import FROM_FLAGS
+from everstep.trainer.config.updated import value_of
+
+_LAYOUT: Final = ("parallel.tensor", "parallel.pipeline", "megatron.context")
+"""What is compared on another number of GPUs, from which a script may work out all else."""
+_WITH_OWN_RULES: Final = re.compile(r"checkpoint\.location|megatron\.(load|why_\w+)")
+_PATHS: Final = ("--load", "--pretrained-checkpoint")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """The comparison of `hint` in a plan that starts after `iteration`."""
+
+    hint: RunConfig
+    iteration: int
+    resumes: bool
+    """Whether the plan loads the run's own state, whatever the script's flags say."""
+    is_full_size: bool
+    is_guessed: bool
+
+    @property
+    def is_second(self) -> bool:
+        """Whether the job has been launched again already."""
+        return self.hint.megatron.facts_from == "ranks"
+
+    @property
+    def _is_unread(self) -> bool:
+        """Whether the hint may be older than the script's present loading flags."""
+        is_old = self.hint.megatron.facts_from == "earlier_ranks"
+        return is_old or (self.is_guessed and not self.is_second)
+
+    def settled(self, facts: Sections) -> Sections:
+        """Return the ranks' facts, with the hint's --save and loading flags where these hold."""
+        checkpoint = dict(facts["checkpoint"])
+        load = dict(facts["megatron"].get("load", {}))
+        real = checkpoint.get("location")
+        hinted = self.hint.checkpoint.location
+        is_fixed = self.resumes or self.is_second
+        if real and self.hint.checkpoint.is_on and (is_fixed or _is_renamed(hinted, real)):
+            checkpoint["location"] = hinted
+            for name in load.keys() & {"folder", "non_persistent"}:
+                if PurePath(load[name]).is_relative_to(real):
+                    load[name] = hinted + load[name].removeprefix(real)
+        if self.resumes and not self._is_unread:
+            # The read has seen what the script makes of these flags when no plan edits them.
+            load = value_of(self.hint, "megatron.load")
+        return facts | {"checkpoint": checkpoint, "megatron": facts["megatron"] | {"load": load}}
+
+    def differences(self, facts: Sections, in_load: int | None) -> list[str]:
+        """Describe where `settled` facts contradict the hint. --load has iteration `in_load`."""
+        if facts["megatron"].get("why_no_snapshots") == TRAINS_NOTHING:
+            # Such a job has nothing to protect, and older job files do not even say what it is.
+            return [TRAINS_NOTHING] if self._is_unread and self.hint.checkpoint.is_on else []
+        megatron = MegatronConfig.model_validate(facts["megatron"])
+        found = [
+            *self._of_sizes(facts),
+            *self._of_files(facts["checkpoint"].get("location"), megatron.load, in_load),
+        ]
+        return [*found, *self._new_limits(megatron)] if self.is_full_size else found
+
+    def _of_sizes(self, facts: Sections) -> Iterator[str]:
+        for name in FROM_FLAGS if self.is_full_size else _LAYOUT:
+            if _WITH_OWN_RULES.fullmatch(name):
+                continue
+            section, setting = name.split(".")
+            default = type(getattr(self.hint, section)).model_fields[setting].default
+            real = facts[section].get(setting, default)
+            hinted = value_of(self.hint, name)
+            if real != hinted and (real or hinted):
+                yield _difference(name, real, hinted)
+
+    def _of_files(self, save: str | None, load: LoadConfig, in_load: int | None) -> Iterator[str]:
+        hint = self.hint
+        if save and not (hint.checkpoint.is_on and is_same_folder(save, hint.checkpoint.location)):
+            yield _difference("--save", save, hint.checkpoint.is_on and hint.checkpoint.location)
+        real = self._loading_flags(load)
+        hinted = self._loading_flags(hint.megatron.load)
+        # Only a new flag changes where a run resumes.
+        for name in real if self.resumes else real | hinted:
+            if real.get(name) != hinted.get(name):
+                yield _difference(name, real.get(name), hinted.get(name))
+        is_chosen = self.resumes or load.renumbers or load.non_persistent
+        is_from_save = is_same_folder(load.folder, hint.checkpoint.location)
+        # If the launchers still miss a staged checkpoint, it lies where they cannot look.
+        if in_load and not (self.iteration or is_chosen or is_from_save or self.is_second):
+            yield f"--load has a checkpoint of iteration {in_load}"
+
+    def _loading_flags(self, load: LoadConfig) -> dict[str, Any]:
+        if not self.hint.megatron.load.resets and not self._is_unread:
+            # Older job files lack them.
+            load = load.model_copy(update={"resets": ()})
+        flags = dict(load_flags(load, self.hint.checkpoint.location, ()))
+        if flags.get("--load") == SAVE and not self.resumes:
+            # A plan pins the iteration, and a script may load --save as soon as that exists.
+            if flags.get("--ckpt-step", 0) == self.iteration:
+                flags.pop("--ckpt-step", None)
+            if not self.iteration:
+                del flags["--load"]
+        for name in flags.keys() & _PATHS:
+            if flags[name] != SAVE and not self._is_unread:
+                # A script may stage its checkpoint in a new directory each time.
+                flags[name] = "another directory"
+        return flags
+
+    def _new_limits(self, real: MegatronConfig) -> Iterator[str]:
+        """Yield the new obstacles that no rank can turn into a ban."""
+        hinted = self.hint.megatron
+        if real.neighbors and (not hinted.neighbors or hinted.neighbors % real.neighbors):
+            yield _difference("megatron.neighbors", real.neighbors, hinted.neighbors)
+        if real.why_not_fewer and not hinted.why_not_fewer:
+            yield real.why_not_fewer.partition("; ")[0]
+        if real.why_exact_batch and self.hint.train.batch_tolerance and not hinted.why_exact_batch:
+            yield real.why_exact_batch.partition("; ")[0]
+
+
+def _is_renamed(hinted: str, real: str) -> bool:
+    """Return whether two paths differ as those with a timestamp, a counter or a random id do."""
+    names = set(PurePath(hinted).parts) ^ set(PurePath(real).parts)
+    return not real.startswith(hinted) and all(re.search(r"\d", name) for name in names)
+
+
+def _difference(name: str, real: object, hinted: object) -> str:
+    return f"{name} is {real or 'unset'} instead of {hinted or 'unset'}"
