@@ -44,7 +44,7 @@ have advanced, an outage gets `health.max_fruitless_recoveries` attempts besides
 `everstep status` lists what the job does without, with the reason and the remedy. So do the
 journal's `bans` event and the metric `everstep_bans`. Attempts and bans survive a change of the
 leading controller, and are forgotten when you start the job again. An [update](updates.md) lifts
-the bans of the table above, except those of GPUs and of recovery in place.
+the bans of the table above, except those of GPUs, of recovery in place and for bugs.
 
 | What is banned | How long |
 | --- | --- |
@@ -64,6 +64,7 @@ failures are apart |
 | Snapshots that do not fit into host memory | Until a later recovery has enough memory |
 | A kind of recovery that [failed its check](failures.md#how-a-recovery-is-checked), or guests \
 that the script rules out | Until the next start, because time does not change the script |
+| A feature with a [bug](failures.md#errors-in-everstep-itself) | Until the next start |
 
 A ban is a suspicion, so it records no [bad node](bad-nodes.md), and a job that cannot train without
 banned GPUs uses them. `EverstepSuspectGpusTrain` then names them. If they are suspected of wrong

@@ -186,6 +186,8 @@ class MegatronRules:
     wrong_layouts: tuple[Ban, ...] = ()
     """The layouts that failed their check in an earlier launch. They stay banned until this one
     has trained, since it has no result to check them against before that."""
+    why_no_plain_resume: str = ""
+    """The reason why the command would not resume from --save without hooks, if there is one."""
 
     @property
     def keeps_every_guest(self) -> bool:

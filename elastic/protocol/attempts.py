@@ -51,6 +51,13 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     """Whether NCCL itself has returned it, unlike a timeout or an error of gloo or the store."""
     is_refusal: bool = False
     """Whether the rank would train wrongly, so that no restart can help."""
+    bug_in: str | None = None
+    """As in `ScriptRaised`."""
+
+    @property
+    def is_bug(self) -> bool:
+        """Whether everstep's own code has raised it unexpectedly."""
+        return self.bug_in is not None
 
 
 class Attempt(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -105,6 +112,8 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
     """The time before which the next plan may not start."""
     save_step: int = -1
     """The step that should be on disk before the next plan starts."""
+    drops_hooks: bool = False
+    """Whether a halt turns into a launch without hooks, if that can continue the run."""
 
 
 class Transient(msgspec.Struct, frozen=True, array_like=True):
@@ -158,3 +167,7 @@ class FailureRecord(msgspec.Struct, frozen=True, tag="FailureRecord", array_like
     decision: Decision | None = None
     """The response, once all its ranks have stopped."""
     network: NetworkRecord = NetworkRecord()
+    bug_after: int | None = None
+    """The last committed step when everstep's own code last raised. `attempts` omits such plans."""
+    drops_hooks: bool = False
+    """Whether any decision has said so. Plans that only save may follow it."""

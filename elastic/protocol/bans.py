@@ -10,6 +10,8 @@ import msgspec
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 
 NAMED_GPUS: Final = 8
+LOADING_SNAPSHOTS: Final = "loading snapshots"
+"""The feature without which a recovery ignores even the snapshots that exist."""
 
 
 class Subject(StrEnum):
@@ -23,6 +25,7 @@ class Subject(StrEnum):
     """Some of the layouts with fewer replicas. `FEWER_REPLICAS` is all of them."""
     FEWER_REPLICAS = "fewer_replicas"
     SNAPSHOTS = "snapshots"
+    FEATURE = "feature"
 
 
 class Source(StrEnum):
@@ -36,6 +39,7 @@ class Source(StrEnum):
     STRAGGLER = "straggler"
     PAIR_TEST = "pair_test"
     TRIAL = "trial"
+    BUG = "bug"
 
 
 class Ban(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,12 +47,12 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
     the job's next start, or until new evidence withdraws it."""
 
     subject: Subject
-    """`gpus`, `in_place`, `reduced_tp`, `microbatch_group`, `small_layouts`, `fewer_replicas` or
-    `snapshots`."""
+    """`gpus`, `in_place`, `reduced_tp`, `microbatch_group`, `small_layouts`, `fewer_replicas`,
+    `snapshots`, or another `feature`."""
     source: Source
     """The evidence: `failures` that repeat, `wrong_results`, the report of a `rank`, the `check` of
-    a recovery, a `quarantine`, a `straggler`, the network's `pair_test`, or a `trial` without some
-    nodes after that test has named none."""
+    a recovery, a `quarantine`, a `straggler`, the network's `pair_test`, a `trial` without some
+    nodes after that test has named none, or a `bug` of everstep's."""
     reason: str
     """What happened."""
     remedy: str = ""
@@ -67,6 +71,8 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
     """How many times in a row the subject has been banned."""
     generation: int = 0
     """The plan whose failure led to the ban, or 0."""
+    feature: str = ""
+    """The name of the feature that has a bug."""
 
     @property
     def what(self) -> str:
@@ -82,6 +88,7 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
             Subject.SMALL_LAYOUTS: f"layouts with fewer than {self.replicas + 1} replicas",
             Subject.FEWER_REPLICAS: "layouts with fewer replicas",
             Subject.SNAPSHOTS: "snapshots",
+            Subject.FEATURE: self.feature,
         }[self.subject]
 
     @property
@@ -96,7 +103,7 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
 
     def overlaps(self, other: Ban) -> bool:
         """Return whether both bans are about the same thing, on the same kind of evidence."""
-        if (self.subject, self.source) != (other.subject, other.source):
+        if (self.subject, self.source, self.feature) != (other.subject, other.source, other.feature):
             return False
         return not self.devices or not set(self.devices).isdisjoint(other.devices)
 

@@ -153,6 +153,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """These two replace `microbatch_group` and `recomputed` in such a step."""
     checked_changes: tuple[str, ...] = ()
     """The changes to the script's model that `verdicts` cover, such as fewer stages."""
+    without: dict[str, str] = msgspec.field(default_factory=dict)
+    """The features that are banned for bugs, as `ScriptRaised` names them, with the reasons."""
 
     def schedule_for(self, change: int) -> tuple[int, Recomputed]:
         """Return the group and the recomputation for a step of `change` more microbatches."""

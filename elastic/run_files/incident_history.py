@@ -190,7 +190,8 @@ class IncidentHistory:
                 kind, cause = ErrorKind.HANG, f"training hung: {sign.reason}"
             case ScriptErrorEntry():
                 kind = ErrorKind.EXCEPTION
-                cause = f"the {program} failed on {device}: {gist(sign.error)}"
+                culprit = "everstep itself" if sign.is_everstep_bug else f"the {program}"
+                cause = f"{culprit} failed on {device}: {gist(sign.error)}"
             case AttemptFailedEntry():
                 kind, at = sign.kind, sign.detected_at
                 verbs: dict[str, str] = {

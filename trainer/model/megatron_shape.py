@@ -16,6 +16,7 @@ from everstep.elastic.planning.megatron_model import MegatronModel
 from everstep.elastic.planning.module_grids import ModuleGrid
 from everstep.elastic.planning.protection import Obstacles
 from everstep.ntp.padded.padding import Sizes
+from everstep.trainer.config.checkpoint_flags import SAVE, load_flags
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.ramp import samples_before
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
@@ -74,6 +75,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
             modules=module_grids(config),
             shares_save=_shares_save(config),
             why_new_processes=megatron.why_new_processes,
+            why_no_plain_resume=_why_no_plain_resume(config),
             only_restarts=bool(megatron.why_no_hooks),
         ),
         start_seconds=cluster.start_timeout_seconds,
@@ -139,6 +141,17 @@ def _neighbors(config: RunConfig) -> tuple[int, bool]:
     # On smaller hosts, only a build of DeepEP for multi-node NVLink can run at all.
     fits_host = megatron.neighbors <= cluster.devices_per_node
     return megatron.neighbors, megatron.neighbors_share_host and fits_host
+
+
+def _why_no_plain_resume(config: RunConfig) -> str:
+    if not config.checkpoint.is_on:
+        return "the command has no --save"
+    flags = load_flags(config.megatron.load, config.checkpoint.location, config.script.arguments)
+    if flags.get("--load") != SAVE:
+        return "the command's --load is not its --save"
+    # Megatron ignores a pretrained checkpoint once --load has one.
+    spent = [name for name in flags if name not in ("--load", "--pretrained-checkpoint")]
+    return f"the command would apply {' and '.join(spent)} again" if spent else ""
 
 
 def _shares_save(config: RunConfig) -> bool:

@@ -24,6 +24,8 @@ from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.megatron.policy.plain_command import why_hooks_are_needed
+from everstep.elastic.controller.megatron.policy.table import REPORT_BUG
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import State
@@ -32,6 +34,10 @@ from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
+AFTER_BUG = (
+    f"{REPORT_BUG}, and start the job again with another version of everstep or Megatron, or with "
+    "--set megatron.protection=restarts and flags that load the newest checkpoint"
+)
 WRITING_FRACTION = 0.25
 """The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
 snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
@@ -48,7 +54,9 @@ class MegatronEnding:
         policy: FailurePolicy,
         requests: SnapshotRequests,
         checkpoints: CheckpointConfig,
+        world_size: int,
     ) -> None:
+        self._world_size = world_size
         self._job, self._saves, self._states = job, job.saves, states
         self._policy, self._requests, self._checkpoints = policy, requests, checkpoints
         self._ended: tuple[ScriptEnded, float] | None = None
@@ -73,10 +81,15 @@ class MegatronEnding:
             return self.relaunch(self.wanted_relaunch)
         return [] if self._ended is None else self._with_script(self._ended[0])
 
+    @property
+    def _was_told_to_stop(self) -> bool:
+        job = self._job
+        return bool(job.ending and (job.ending.deadline < math.inf or job.phases.stopped_by))
+
     def relaunch(self, request: Relaunch) -> list[Effect]:
         """End the job now, without saving, and have it launched again unless it was to stop."""
         job = self._job
-        if job.ending is not None and (job.ending.deadline < math.inf or job.phases.stopped_by):
+        if self._was_told_to_stop:
             return self.finish(None)
         how = "again" if request.facts else "again without hooks"
         reason = f"the job is launched {how}, because {request.reason}"
@@ -266,6 +279,11 @@ class MegatronEnding:
         job = self._job
         assert job.ending is not None
         outcome, reason = job.ending.outcome, job.ending.reason
+        if self._policy.record.drops_hooks and not self._was_told_to_stop:
+            why = why_hooks_are_needed(job, self._states.committed, self._world_size)
+            if not why:
+                return self.relaunch(Relaunch(f"{reason}; {REPORT_BUG}"))
+            reason += f"; the job cannot continue without hooks, because {why}; {AFTER_BUG}"
         if self._states.is_saved(state):
             outcome = outcome if outcome in FINAL_OUTCOMES else "saved"
         elif problem:

@@ -17,6 +17,7 @@ recovery that must repeat a step (`to_check`).
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Mapping
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
@@ -34,6 +35,7 @@ from everstep.elastic.planning.megatron.planner import (
     newest_state,
     states_in_memory,
 )
+from everstep.elastic.protocol.bans import LOADING_SNAPSHOTS
 from everstep.elastic.protocol.journal.checkpoints import (
     NoSnapshotsEntry,
     SnapshotCostEntry,
@@ -52,9 +54,10 @@ class MegatronStates:
     """The snapshots and checkpoints from which `job` could restart."""
 
     def __init__(
-        self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig, checks: RecoveryChecks
+        self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig, checks: RecoveryChecks, banned_features: Callable[[], Mapping[str, str]]
     ) -> None:
         self._checks = checks
+        self._banned_features = banned_features
         self._job, self._saves, self._location = job, saves, checkpoints.location
         self._rules = rules = rules_of(job.shape)
         self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds, job.plans)
@@ -76,9 +79,15 @@ class MegatronStates:
         """The generation, the steps and the cause in the latest report of an interval."""
 
     @property
+    def why_not_loaded(self) -> str:
+        """The reason why no recovery may load a snapshot, or ""."""
+        bug = self._banned_features().get(LOADING_SNAPSHOTS)
+        return bug or self._checks.why_not(RecoveryKind.SAME_LAYOUT)
+
+    @property
     def takes_snapshots(self) -> bool:
         """Whether the ranks take snapshots that a recovery may load."""
-        return not (self.why_no_snapshots or self._checks.why_not(RecoveryKind.SAME_LAYOUT))
+        return not (self.why_no_snapshots or self.why_not_loaded)
 
     @property
     def committed(self) -> int:
@@ -97,7 +106,7 @@ class MegatronStates:
         """The reason why the next plan may not load the newest snapshot, if any."""
         if self.rollback:
             return self.rollback[1]
-        return self._checks.why_not(RecoveryKind.SAME_LAYOUT) or None
+        return self.why_not_loaded or None
 
     def record_interval(self, report: SnapshotInterval) -> list[Effect]:
         """Log a rank's report of how often it takes in-memory snapshots, or of why it takes none.
@@ -176,7 +185,7 @@ class MegatronStates:
             or self.corrupt.include(*snapshot)
             or self._is_refused(snapshot)
             or self._is_abandoned_by_start(snapshot)
-            or self._checks.why_not(RecoveryKind.SAME_LAYOUT)
+            or self.why_not_loaded
         )
 
     def to_load(self) -> State | NoPlan:

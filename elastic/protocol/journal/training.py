@@ -118,7 +118,7 @@ class StepsCorruptEntry(JournalEntry, frozen=True, kw_only=True, tag="steps_corr
 
 
 class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_error"):
-    """The training script raised an exception.
+    """The training script, or everstep's own code in one of its ranks, raised an exception.
 
     An error that repeats has one entry.
     """
@@ -135,6 +135,8 @@ class ScriptErrorEntry(JournalEntry, frozen=True, kw_only=True, tag="script_erro
     """The type and message of the exception."""
     traceback: str
     """The traceback of the exception."""
+    is_everstep_bug: bool = False
+    """Whether everstep's own code has raised it."""
 
 
 class UserCodeSlowEntry(JournalEntry, frozen=True, kw_only=True, tag="user_code_slow"):

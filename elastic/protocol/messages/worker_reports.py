@@ -282,6 +282,9 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
     """The rank's classification, or None for a command without hooks, which leaves only text."""
     relaunch: Relaunch | None = None
     """Set if nothing has failed, but the job's settings do not describe the script."""
+    bug_in: str | None = None
+    """Set if everstep's own code has raised: the `Subject` or the name of the feature that a job
+    can do without, or else ""."""
 
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):

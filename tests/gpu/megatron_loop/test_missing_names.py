@@ -43,9 +43,23 @@ def test_a_job_recovers_from_a_checkpoint_if_snapshots_lack_a_name(stock, tmp_pa
     check_same_bits(job, stock(*flags, ranks=2))
 
 
+def rank_0_comes_first():
+    """A patch: it is always rank 1 that finds the difference."""
+    from everstep.trainer.megatron_loop.rank.generation import _InFullReplica
+
+    def check(generation, plain=_InFullReplica._check_same_features):
+        if generation._assignment.rank:
+            generation._world.store.get("features")
+        plain(generation)
+
+    _InFullReplica._check_same_features = check
+
+
 @pytest.mark.chaos
 def test_ranks_whose_megatrons_have_different_features_do_not_train_together(tmp_path):
-    job = run_job(tmp_path, SMALL, LOCAL_LAYERS, patches=[partial(remove_names, but_in=0)])
+    patches = partial(remove_names, but_in=0), rank_0_comes_first
+    job = run_job(tmp_path, SMALL, LOCAL_LAYERS, "--train-iters 6", patches=patches)
     assert "Install the same Megatron on all nodes" in job.run.output
-    # If the same rank raises twice, the job continues without it.
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert [line["step"] for line in job.run.steps] == list(range(6))
     assert all(line["degrees"] == [[1]] for line in job.run.steps)

@@ -6,12 +6,14 @@ runs without hooks, and is never moved to everstep's own loop.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import Final
 
+from everstep.elastic.protocol.bans import Subject
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.megatron_loop.adapter import library
+from everstep.trainer.config.versions import NEWEST_MEGATRON
+from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.batches.feature import BATCHES
 from everstep.trainer.megatron_loop.adapter.bridge import feature as bridge
 from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
@@ -35,11 +37,12 @@ from everstep.trainer.megatron_loop.adapter.steps import feature as steps
 from everstep.trainer.megatron_loop.adapter.steps import order
 
 REMEDY: Final = "All nodes need the same Megatron"
-_IN_LEVELS: Final = (
-    *(SNAPSHOTS, FSDP_SNAPSHOTS, DUMMY_MICROBATCHES, FEWER_REPLICAS, REDUCED_TP),
-    *(MIMO, MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS, VARYING_BATCHES),
-    *(MEGATRON_LM_GUESTS, bridge.BRIDGE_GUESTS),
-)
+_IN_LEVELS: Final = {
+    **dict.fromkeys((SNAPSHOTS, FSDP_SNAPSHOTS, MIMO), Subject.SNAPSHOTS),
+    **dict.fromkeys((DUMMY_MICROBATCHES, FEWER_REPLICAS, VARYING_BATCHES), Subject.FEWER_REPLICAS),
+    **dict.fromkeys((MIMO_FEWER_REPLICAS, bridge.BRIDGE_FEWER_REPLICAS), Subject.FEWER_REPLICAS),
+    **dict.fromkeys((REDUCED_TP, MEGATRON_LM_GUESTS, bridge.BRIDGE_GUESTS), Subject.REDUCED_TP),
+}
 """The features that need no note, because a job that misses them says so with its level."""
 
 
@@ -98,6 +101,20 @@ def check() -> list[str]:
     return [f"Switched off {it.name}, because {why}. {it.without}" for it, why in off if why]
 
 
+def name_in_bans(feature: Feature) -> str:
+    """Return what a job must do without if `feature` has a bug, or "" if that is all hooks."""
+    return str(_IN_LEVELS.get(feature, feature.name)) if feature.without else ""
+
+
+def switch_off(banned: Container[str]) -> None:
+    """Run no more hooks of the `banned` features."""
+    for feature in in_order():
+        # The planner avoids a banned layout. A plan that has it must never lack its hooks.
+        is_of_layout = _IN_LEVELS.get(feature) in (Subject.FEWER_REPLICAS, Subject.REDUCED_TP)
+        if name_in_bans(feature) in banned and not is_of_layout:
+            hooks.switch_off(feature)
+
+
 def joint_features() -> str:
     """Name the features that are on, of those in which all ranks must take part."""
     joint = steps.SAVE_ERRORS, SNAPSHOTS, FSDP_SNAPSHOTS, RERUNS
@@ -138,7 +155,8 @@ def _why_off(features: Iterable[Feature], oldest: str = "0.13") -> str:
     """Return why the first of `features` is off. Megatron has them all from version `oldest` on."""
     why = next(filter(None, map(Feature.why_off, features)), "")
     is_bridge = isinstance(library.current(), Bridge)
-    versions = "Megatron Bridge 0.8" if is_bridge else f"Megatron {oldest} to 0.21"
+    newest = NEWEST_MEGATRON.rpartition(".")[0]
+    versions = "Megatron Bridge 0.8" if is_bridge else f"Megatron {oldest} to {newest}"
     return why and f"{why}; use {versions}, or restore that in your fork"
 
 

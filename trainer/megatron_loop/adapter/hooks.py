@@ -98,6 +98,16 @@ def install(features: Iterable[Feature]) -> None:
     _activate()
 
 
+def switch_off(feature: Feature) -> None:
+    """Take a feature's hooks out of this process for good, or keep it from being installed."""
+    for table in feature.tables() if feature in _installed else ():
+        for function, hook in _found(table):
+            for declared in function.declared, function.declared_inner:
+                declared[:] = [it for it in declared if it[1] is not hook]
+    _installed.add(feature)
+    _activate()
+
+
 def feature_of(code: CodeType) -> Feature | None:
     """Return the installed feature that has `code` as a hook or as its `set_up`."""
     for feature in sorted(_installed, key=lambda it: it.name):

@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from everstep.health.error_causes import ErrorCause, cause_of_crash, chain_of, device_error
-from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -42,7 +42,7 @@ class Bug(NamedTuple):
     """A clause with the error, its feature and its line."""
     traceback: str
     feature: str
-    """The name of the feature, if a job can do without it, or else ""."""
+    """What the job must do without, or "" if that is all hooks."""
 
 
 class _Place(NamedTuple):
@@ -125,7 +125,7 @@ def _bug(error: BaseException, places: list[_Place], blamed: list[_Place]) -> Bu
     return Bug(
         f"everstep's {part} raised {text} (in line {culprit.line} of {culprit.module})",
         "".join(["Traceback (most recent call last):\n", *stack.format(), text]),
-        feature.name if feature and feature.without else "",
+        features.name_in_bans(feature) if feature else "",
     )
 
 

@@ -20,6 +20,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.health.error_causes import ErrorCause
+from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base import sigterm
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -48,7 +49,7 @@ def ends_worker(error: BaseException) -> bool:
 def is_scripts(error: BaseException, assignment: Assignment) -> bool:
     """Return whether a rank under torchrun could have had `error` too."""
     ours = StorageUnreadable, CheckpointUnusable, SnapshotLost, WeightsNotFinite, MustNotTrain
-    return not (assignment.guest or isinstance(error, (*ours, *OWN_EXITS)))
+    return not (assignment.guest or isinstance(error, (*ours, *OWN_EXITS)) or bug_in(error))
 
 
 def report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage | None:
@@ -89,6 +90,8 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
     cause, text = classify(error)
     if cause.is_of_network:
         return ConnectionLost(generation, member, text, cause)
+    if bug := bug_in(error):
+        return ScriptRaised(generation, member, step, bug.summary, bug.traceback, cause, bug_in=bug.feature)
     lines = traceback.format_list(users_frames(error)[-MOST_FRAMES:])
     shown = "".join(["Traceback (most recent call last):\n", *lines, text])
     step = error.step if isinstance(error, WeightsNotFinite) else step

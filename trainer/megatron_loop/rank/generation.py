@@ -12,7 +12,7 @@ import gc
 import sys
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 import torch
@@ -32,6 +32,7 @@ from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
 from everstep.trainer.megatron_loop.adapter.inputs.initial_weights import InitialWeights
 from everstep.trainer.megatron_loop.adapter.inputs.same_inputs import SameInputs
 from everstep.trainer.megatron_loop.adapter.inputs.world import PlannedWorld
+from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.hyperparameters import Hyperparameters
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
@@ -61,13 +62,14 @@ from everstep.trainer.process.gpu_metrics import forget_peak_memory
 from everstep.trainer.script.tracebacks import is_device_error
 
 
-def install_hooks(*, is_bridge: bool, is_mimo: bool) -> None:
+def install_hooks(*, is_bridge: bool, is_mimo: bool, banned: Container[str]) -> None:
     """Patch the script's Megatron, once for all generations of this process."""
     if is_bridge:
         library.use(BridgeMimo() if is_mimo else Bridge())
     # This node may have another Megatron than the machine that read the script's flags.
     for note in features.check():
         print(f"everstep: {note}")
+    features.switch_off(banned)
     # The last feature sees what the hooks of all others raise.
     hooks.install([*features.in_order(), BRIDGE_EXITS if is_bridge else EXITS])
 
@@ -90,6 +92,8 @@ class Generation(ABC):
         self._resources.callback(self._watch.detach)
         self._resources.callback(hooks.detach_all)
         assignment = self._assignment
+        # A warm spare has installed its hooks without a plan.
+        features.switch_off(assignment.snapshots.without)
         # What the script prints from then on may be about garbage.
         mark = mark_of(assignment.rank, assignment.plan.generation, LEAVES)
         self._interruption.then(lambda: sys.stdout.write(f"{mark}\n"))
@@ -256,6 +260,8 @@ class _InGuest(Generation):
                 guest, sizes = self._assignment.guest, f"TP{self._assignment.degree}"
                 if guest and guest.stages:
                     sizes += f" x PP{guest.stages}"
+                if bug := bug_in(error):
+                    raise GuestUnfit(f"in a guest at {sizes}, {bug.summary}") from None
                 raise GuestUnfit(f"a guest at {sizes} raised {describe(error)}") from None
             raise
 

@@ -332,7 +332,8 @@ class Rank:
                     self._watch = Watch(self._gpu, order, self._link, _own_gpu)
                 if not self._has_hooks:
                     megatron = order.config.megatron
-                    install_hooks(is_bridge=megatron.bridge, is_mimo=bool(megatron.modules))
+                    banned = order.snapshots.without if isinstance(order, Assignment) else ()
+                    install_hooks(is_bridge=megatron.bridge, is_mimo=bool(megatron.modules), banned=banned)
                     self._listen()
                 self._has_hooks = True
         elif isinstance(order, Assignment):

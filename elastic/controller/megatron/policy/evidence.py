@@ -106,7 +106,7 @@ class Evidence:
         fault_step = self._fault_step
         if is_symptom and fault_step is not None and self._job.step_in_flight() <= fault_step + 2:
             error = replace(error, kind=ErrorKind.KILL)
-        elif self.is_in_place and (is_symptom or error.kind in OF_SOFTWARE):
+        elif self.is_in_place and (is_symptom or error.kind in OF_SOFTWARE or error.is_bug):
             error = replace(error, kind=ErrorKind.IN_PLACE)
         self._devices[error.kind].update(error.devices)
         if self.first is None or _order(error) < _order(self.first):
@@ -148,8 +148,9 @@ class Evidence:
             kind = outage_in(cause, has_run=has_run) or ErrorKind.EXCEPTION
             # A command without hooks also exits with an error of its own when a peer dies.
             is_late = self._is_stopping or rules_of(job.shape).only_restarts
-            error = Error(kind, raised.error, now, member, (member.device,), raised.step, is_late)
-            self.add(replace(error, is_refusal=cause is ErrorCause.REFUSAL))
+            devices = (member.device,) if raised.bug_in is None else ()
+            error = Error(kind, raised.error, now, member, devices, raised.step, is_late)
+            self.add(replace(error, is_refusal=cause is ErrorCause.REFUSAL, bug_in=raised.bug_in))
         key = raised.step, without_numbers(raised.error)
         if key in self._journaled:
             return []
@@ -160,6 +161,7 @@ class Evidence:
             member=str(member),
             error=raised.error,
             traceback=raised.traceback,
+            is_everstep_bug=raised.bug_in is not None,
         )
         return [entry]
 

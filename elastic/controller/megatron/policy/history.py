@@ -57,6 +57,10 @@ class Circumstances:
     """Whether most pairs of nodes have failed the test after that plan."""
     bad_nodes: Collection[int]
     """The nodes of that plan which the test has named."""
+    loads_snapshot: bool
+    """Whether that plan began from a snapshot."""
+    bug_after: int | None
+    """The last committed step at the previous error of everstep's own code, if any."""
 
     def gpus_of(self, nodes: Collection[int]) -> frozenset[DeviceId]:
         """Return the GPUs of these nodes."""

@@ -189,7 +189,14 @@ class FailurePolicy:
         if decision.response in (Response.REVERT_UPDATE, Response.REVERT_SIZE):
             attempts = tuple(it for it in attempts if not (it.tried_update or it.tried_size))
         self._change(attempts=attempts)
-        if decision.response is not Response.PAUSE:
+        if history.latest.error.is_bug and not history.latest.tried_size:
+            # A bug of ours must not use up the restarts that the script's errors would get.
+            self._change(
+                attempts=tuple(it for it in attempts if not it.error.is_bug),
+                bug_after=history.latest.committed,
+                drops_hooks=self.record.drops_hooks or decision.drops_hooks,
+            )
+        elif decision.response is not Response.PAUSE:
             self._change(recoveries=self.record.recoveries + 1)
             self._job.saves.record_failure()
         if decision.ban is not None:
@@ -241,6 +248,8 @@ class FailurePolicy:
             network=self.record.network,
             is_network_down=verdict.outcome is Outcome.OUTAGE,
             bad_nodes=network.nodes_of(job.plan).intersection(verdict.bad_nodes),
+            loads_snapshot=bool(job.plan.snapshots and job.plan.snapshots.restore),
+            bug_after=self.record.bug_after,
         )
 
     def can_spare(self, devices: Set[DeviceId], now: float) -> bool:
@@ -363,6 +372,10 @@ class FailurePolicy:
     def ban_of(self, subject: Subject) -> Ban | None:
         """Return the newest ban of `subject` that is in force."""
         return next((ban for ban in reversed(self.record.bans) if ban.subject is subject), None)
+
+    def banned_features(self) -> dict[str, str]:
+        """Return the features that are banned for bugs, with the reasons."""
+        return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
     def ban(self, ban: Ban) -> None:
         """Put a ban into force, in place of those that it covers."""

@@ -44,7 +44,7 @@ class Restrictions:
             self._chosen_for, self._spared = known, self._choose(situation, suspects)
         if any(ban.source is Source.WRONG_RESULTS and ban not in self._spared for ban in suspects):
             situation = replace(situation, guests_paused=SUSPECTS_TRAIN)
-        avoided = _devices(self._spared)
+        avoided = banned_gpus(self._spared)
         return replace(
             situation,
             # Otherwise they would be the last resort while better workers are still starting.
@@ -56,11 +56,11 @@ class Restrictions:
 
     def _choose(self, situation: Situation, bans: Sequence[Ban]) -> Sequence[Ban]:
         """Return the bans whose GPUs the job can do without, preferring the last ones."""
-        if can_spare(self._job, situation, _devices(bans)):
+        if can_spare(self._job, situation, banned_gpus(bans)):
             return bans
         spared: list[Ban] = []
         for ban in reversed(bans):
-            if can_spare(self._job, situation, _devices([*spared, ban])):
+            if can_spare(self._job, situation, banned_gpus([*spared, ban])):
                 spared.append(ban)
         return spared
 
@@ -97,5 +97,6 @@ def _without_features(situation: Situation, bans: Sequence[Ban], replicas: int) 
     return situation
 
 
-def _devices(bans: Sequence[Ban]) -> frozenset[DeviceId]:
+def banned_gpus(bans: Sequence[Ban]) -> frozenset[DeviceId]:
+    """Return the GPUs that any of the `bans` covers."""
     return frozenset(DeviceId.parse(name) for ban in bans for name in ban.devices)

@@ -25,9 +25,10 @@ from everstep.elastic.controller.megatron.policy.network import (
     next_trial,
     usual_gap,
 )
+from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
-from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.elastic.protocol.bans import LOADING_SNAPSHOTS, Ban, Source, Subject
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
 
@@ -42,6 +43,8 @@ TRIAL_GAPS: Final = 4
 FRESH_LOOK: Final = 4
 """While a job waits, every so many attempts it looks for a suspect in the last ones alone. A file
 server that comes back may leave one node with a stale mount."""
+REPORT_BUG: Final = "report that bug to everstep's developers"
+_LEVELS: Final = (Subject.REDUCED_TP, Subject.FEWER_REPLICAS, Subject.SNAPSHOTS)
 
 
 class Bans(NamedTuple):
@@ -138,7 +141,8 @@ def _write_snapshot(case: Case) -> Decision | None:
     if not saves:
         return None
     if error.kind in (ErrorKind.EXCEPTION, ErrorKind.STORAGE):
-        return Decision(Response.WRITE_SNAPSHOT, f"the script raised {error.text}")
+        reason = error.text if error.is_bug else f"the script raised {error.text}"
+        return Decision(Response.WRITE_SNAPSHOT, reason)
     if case.is_repeated:
         return Decision(Response.WRITE_SNAPSHOT, case.describe(case.alike))
     if len(saves) >= SAVE_ATTEMPTS:
@@ -153,7 +157,7 @@ def _halt_if_refused(case: Case) -> Decision | None:
 
 def _halt_at_limit(case: Case) -> Decision | None:
     most = max(case.job.limits.max_recoveries, case.job.limits.max_restarts)
-    if case.job.recoveries < most:
+    if case.job.recoveries < most or case.latest.error.is_bug:
         return None
     why = f"after {most} recoveries; raise health.max_recoveries to continue"
     return Decision(Response.HALT, f"{case.describe([case.latest])}, {why}")
@@ -166,10 +170,49 @@ def _revert_size(case: Case) -> Decision | None:
     return Decision() if tries else None
 
 
+def _avoid_bug(case: Case) -> Decision | None:
+    latest, job = case.latest, case.job
+    if not latest.error.is_bug:
+        return None
+    banned = {ban.feature for ban in case.bans.active}
+    feature = next((it for it in _ways_around_bug(case) if it and it not in banned), "")
+    is_again = job.bug_after is not None and latest.committed <= job.bug_after + MEMORY_STEPS
+    if feature in ("", LOADING_SNAPSHOTS, *_LEVELS) and not (is_again or job.is_at_start_of_run):
+        # A rare race is not worth a level.
+        return Decision()
+    if not feature:
+        return Decision(Response.HALT, latest.error.text, drops_hooks=True)
+    ban = Ban(
+        subject=Subject(feature) if feature in _LEVELS else Subject.FEATURE,
+        source=Source.BUG,
+        reason=latest.error.text,
+        remedy=REPORT_BUG,
+        generation=latest.generation,
+        feature=feature,
+    )
+    return _banning(ban)
+
+
+def _ways_around_bug(case: Case) -> Iterator[str | None]:
+    """Yield the features without which the latest bug may not occur, the cheapest first."""
+    latest = case.latest
+    feature = latest.error.bug_in
+    is_in_recovery = case.job.loads_snapshot and latest.step <= (latest.first_step or 0)
+    is_in_load = feature == Subject.SNAPSHOTS and is_in_recovery
+    if not is_in_load:
+        yield feature
+    if latest.had_guests:
+        yield Subject.REDUCED_TP.value
+    if latest.missing_gpus:
+        yield Subject.FEWER_REPLICAS.value
+    if is_in_load:
+        yield from (feature, LOADING_SNAPSHOTS)
+
+
 def _leave_bad_nodes(case: Case) -> Decision | None:
     names = set(map(str, case.job.gpus_of(case.job.bad_nodes)))
     tested = [ban for ban in case.bans.active if ban.source is Source.PAIR_TEST]
-    banned = frozenset(DeviceId.parse(name) for ban in tested for name in ban.devices)
+    banned = banned_gpus(tested)
     for ban in tested if case.is_explained else ():
         if not names.isdisjoint(ban.devices) and case.job.throughput_without(banned):
             return _banning(ban)
@@ -264,7 +307,7 @@ def _try_without_nodes(case: Case) -> Decision | None:
     usual = usual_gap(job.network)
     calm = calm_seconds(job.network)
     gap = max(usual, calm) if latest.has_trained or not job.sees_steps else 0.0
-    banned = frozenset(DeviceId.parse(name) for ban in case.bans.active for name in ban.devices)
+    banned = banned_gpus(case.bans.active)
 
     def can_afford(nodes: Set[int]) -> bool:
         least = job.throughput_without(banned) * (1 - affordable_loss(gap, latest.gpus))
@@ -374,6 +417,11 @@ TABLE: Final = (
         "The plan committed no iteration at a [new size](scaling.md).",
         f"After {SIZE_ATTEMPTS} attempts, go back to the old size, and forget the failures.",
         _revert_size,
+    ),
+    Row(
+        "[everstep's own code](failures.md#errors-in-everstep-itself) raised an unexpected error.",
+        "Continue without that feature, or else without hooks. This counts toward no other row.",
+        _avoid_bug,
     ),
     Row(
         "The [pair test](failures.md#a-link-is-broken) names nodes of the plan, and the job can "

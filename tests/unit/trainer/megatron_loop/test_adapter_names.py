@@ -75,6 +75,25 @@ def test_whether_a_name_exists(entry, exists):
     assert (not names.Name.parse(entry.format(__name__)).missing()) is exists
 
 
+@pytest.mark.parametrize(
+    ("versions", "installed", "is_needed"),
+    [
+        ("from 0.21", (0, 20, ""), False),
+        ("from 0.21", (0, 21, "rc0"), False),
+        ("from 0.21", (0, 21, ""), True),
+        ("from 0.21", (1, 0, "rc0"), True),
+        ("to 0.17", (0, 17, ""), True),
+        ("from 0.16 to 0.17", (0, 16, ""), True),
+        ("from 0.16 to 0.17", (0, 18, "rc0"), False),
+    ],
+)
+def test_a_name_is_needed_in_the_versions_that_have_it(monkeypatch, versions, installed, is_needed):
+    info = Namespace(**dict(zip(("MAJOR", "MINOR", "PRE_RELEASE"), installed, strict=True)))
+    monkeypatch.setitem(sys.modules, "megatron.core.package_info", info)
+    why = features.Feature("flying", uses=(f"os:wing(span) {versions}",)).why_off()
+    assert why == ("this Megatron lacks os.wing" if is_needed else "")
+
+
 @pytest.fixture
 def old_megatron(monkeypatch):
     core = ModuleType("megatron.core")

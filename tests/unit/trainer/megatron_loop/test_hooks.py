@@ -204,3 +204,13 @@ def test_a_hooked_function_can_be_compiled_again_in_its_globals(fork):
     exec("def run(): return step() * 2", fork.run.__globals__)
     hooks.follow_script()
     assert fork.run() == "inner(stepstep)"
+
+
+@pytest.mark.parametrize("was_installed", [False, True])
+def test_a_feature_that_is_switched_off_stays_off(fork, was_installed):
+    both = [feature(Inner), feature(Outer)]
+    hooks.install(both if was_installed else [])
+    hooks.switch_off(both[0])
+    hooks.install(both)
+    hooks.attach(Inner(), Outer())
+    assert fork.step() == "outer(step)"
