@@ -103,7 +103,11 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
 
     def overlaps(self, other: Ban) -> bool:
         """Return whether both bans are about the same thing, on the same kind of evidence."""
-        if (self.subject, self.source, self.feature) != (other.subject, other.source, other.feature):
+        if (self.subject, self.source, self.feature) != (
+            other.subject,
+            other.source,
+            other.feature,
+        ):
             return False
         return not self.devices or not set(self.devices).isdisjoint(other.devices)
 

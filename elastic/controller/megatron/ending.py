@@ -23,8 +23,8 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.plain_command import why_hooks_are_needed
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.table import REPORT_BUG
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates

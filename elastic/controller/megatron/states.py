@@ -54,7 +54,12 @@ class MegatronStates:
     """The snapshots and checkpoints from which `job` could restart."""
 
     def __init__(
-        self, job: Job, saves: MegatronSaves, checkpoints: CheckpointConfig, checks: RecoveryChecks, banned_features: Callable[[], Mapping[str, str]]
+        self,
+        job: Job,
+        saves: MegatronSaves,
+        checkpoints: CheckpointConfig,
+        checks: RecoveryChecks,
+        banned_features: Callable[[], Mapping[str, str]],
     ) -> None:
         self._checks = checks
         self._banned_features = banned_features

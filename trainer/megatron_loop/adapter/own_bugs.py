@@ -2,6 +2,9 @@
 
 An error belongs to the innermost frame that neither is a library's nor merely forwards a call. It
 is a bug if that frame is everstep's, unless it is of the machine or comes from a `raise` statement.
+
+A changed Megatron may also raise in its own frames: if everstep has called it in the old way, or if
+it cannot unpack what a hook has returned in place of its function.
 """
 
 from __future__ import annotations
@@ -10,12 +13,13 @@ import dis
 import inspect
 import sys
 import traceback
-from itertools import takewhile
-from types import FrameType
+from itertools import dropwhile, takewhile
+from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
 from everstep.health.error_causes import ErrorCause, cause_of_crash, chain_of, device_error
 from everstep.trainer.megatron_loop.adapter import features, hooks
+from everstep.trainer.megatron_loop.adapter.patches import Patch
 from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import REDUCED_TP
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
@@ -31,6 +35,7 @@ _WORK_FOR_SCRIPT: Final = (
     *(f"{__package__}.{name}" for name in ("imports", "preloading", "stand_ins", "tripwires")),
 )
 """The modules that run the script's code, imports and collectives, and so raise its errors."""
+_TAKE_APART: Final = ("UNPACK_", "BINARY_", "LOAD_CONST", "LOAD_SMALL_INT", "LOAD_ATTR")
 _PACKAGES: Final = {"snapshots": SNAPSHOTS, "reduced_tp": REDUCED_TP}
 """The features whose code also runs in the hooks of others, by the name of their packages."""
 
@@ -79,11 +84,18 @@ def bug_in(error: BaseException) -> Bug | None:
         blamed = _from_culprit(places)
         if is_of_machine or is_expected or not blamed:
             return None
+        if hook := _hook_with_unfit_result(places[0]):
+            what = f"returned what the caller of {hook.co_qualname} cannot use:"
+            return _bug(link, places, blamed, hooks.feature_of(hook), what)
+        if isinstance(link, TypeError | AttributeError | KeyError):
+            blamed = _from_own_call(blamed) or blamed
         if blamed[0].is_ours or hooks.feature_of(blamed[0].frame.f_code):
             is_refusal = blamed[0].is_ours and blamed[0].instruction == "RAISE_VARARGS"
             if is_refusal and not isinstance(link, AssertionError):
                 return None
-            return _bug(link, places, blamed)
+            own = [blamed[0], *takewhile(lambda it: it.is_ours or it.is_library, blamed[1:])]
+            feature = next(filter(None, map(_feature_at, own)), None)
+            return _bug(link, places, blamed, feature, "raised")
     return None
 
 
@@ -114,16 +126,37 @@ def _from_culprit(places: list[_Place]) -> list[_Place]:
     return []
 
 
-def _bug(error: BaseException, places: list[_Place], blamed: list[_Place]) -> Bug:
-    culprit, *callers = blamed
-    own = [culprit, *takewhile(lambda it: it.is_ours or it.is_library, callers)]
-    feature = next(filter(None, map(_feature_at, own)), None)
+def _from_own_call(places: list[_Place]) -> list[_Place]:
+    """Drop Megatron's frames if everstep has called them with its own arguments, or return []."""
+    rest = [*dropwhile(lambda it: it.is_library or it.module.startswith("megatron."), places)]
+    return rest if rest and rest[0].is_ours and rest[0].instruction != "CALL_FUNCTION_EX" else []
+
+
+def _hook_with_unfit_result(place: _Place) -> CodeType | None:
+    """Return the hook whose result `place` has failed to take apart, right after the call."""
+    answer = Patch.last_answer
+    if answer is None or answer.caller is not place.frame.f_code:
+        return None
+    code = dis.get_instructions(answer.caller)
+    since = [it.opname for it in code if answer.offset < it.offset <= place.offset]
+    takes_apart = since and all(name.startswith(_TAKE_APART) for name in since)
+    return getattr(answer.hook, "__code__", None) if takes_apart else None
+
+
+def _bug(
+    error: BaseException,
+    places: list[_Place],
+    blamed: list[_Place],
+    feature: hooks.Feature | None,
+    verb: str,
+) -> Bug:
+    culprit = blamed[0]
     part = f"code for {feature.name}" if feature else "own code"
     text = describe(error)
     shown = places[: len(places) - len(blamed) + MAX_FRAMES]
     stack = traceback.StackSummary.extract((it.frame, it.line) for it in reversed(shown))
     return Bug(
-        f"everstep's {part} raised {text} (in line {culprit.line} of {culprit.module})",
+        f"everstep's {part} {verb} {text} (in line {culprit.line} of {culprit.module})",
         "".join(["Traceback (most recent call last):\n", *stack.format(), text]),
         features.name_in_bans(feature) if feature else "",
     )

@@ -7,11 +7,12 @@ entry to the hooks, and the entry that a call reaches first runs them.
 from __future__ import annotations
 
 import inspect
+import sys
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from types import FunctionType
-from typing import Any
+from types import CodeType, FunctionType
+from typing import Any, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary
 
 from everstep.trainer.megatron_loop.adapter import copies, origins
@@ -30,8 +31,18 @@ class _Running(threading.local):
     """The function around which this thread runs the hooks."""
 
 
+class Answer(NamedTuple):
+    """A hook that has returned its own result, and the instruction that made the call."""
+
+    hook: Any
+    caller: CodeType
+    offset: int
+
+
 class Patch:
     """One function of Megatron. `on_call` runs before and after its hooked calls."""
+
+    last_answer: ClassVar[Answer | None] = None
 
     def __init__(self, name: Name, on_call: Callable[[], None]) -> None:
         self.declared: Declared = []
@@ -118,6 +129,11 @@ class Patch:
         self._assigned[place] = hooked = self.entry_to(getattr(*place), is_megatrons=is_megatrons)
         setattr(*place, hooked)
 
+    def _note_answer(self, hook: Callable[[Call], Any]) -> None:
+        # Autograd's threads call a hooked `backward` from no Python frame.
+        if caller := sys._getframe(1).f_back:
+            Patch.last_answer = Answer(getattr(hook, "func", hook), caller.f_code, caller.f_lasti)
+
     def entry_to(self, function: Any, *, is_megatrons: bool = True) -> Callable[..., Any]:
         """Return `function` with the hooks. Megatron's own, or a copy, also gets the inner ones."""
         running = self._running
@@ -138,7 +154,11 @@ class Patch:
             running.function = function
             try:
                 if hooks := inner + self._outer:
-                    return hooks.pop()(new_call(function, names, given, named, hooks))
+                    call = new_call(function, names, given, named, hooks[:-1])
+                    result = call.pass_to(hooks[-1])
+                    if call.answered_by is not None:
+                        self._note_answer(call.answered_by)
+                    return result
                 return function(*given, **named)
             finally:
                 running.function = outer

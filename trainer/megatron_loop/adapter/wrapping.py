@@ -25,6 +25,9 @@ class Call:
     _wrappers: Sequence[Callable[[Call], Any]] = ()
     """The wrappers that the call has yet to pass, from the innermost to the outermost."""
     _arguments: dict[str, Any] | None = None
+    _result_id: int = 0
+    answered_by: Callable[[Call], Any] | None = None
+    """The first wrapper that has returned something else than the function's result."""
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -56,12 +59,22 @@ class Call:
     def __call__(self) -> Any:
         named = None if self._arguments is None else self._arguments.copy()
         if wrappers := self._wrappers:
-            return wrappers[-1](
-                Call(self.function, self._names, self._given, self._named, wrappers[:-1], named)
-            )
-        if named is None:
-            return self.function(*self._given, **self._named)
-        return self.function(*list(map(named.pop, self._names)), **named)
+            call = Call(self.function, self._names, self._given, self._named, wrappers[:-1], named)
+            result = call.pass_to(wrappers[-1])
+            self.answered_by = call.answered_by
+        elif named is None:
+            result = self.function(*self._given, **self._named)
+        else:
+            result = self.function(*list(map(named.pop, self._names)), **named)
+        self._result_id = id(result)
+        return result
+
+    def pass_to(self, wrapper: Callable[[Call], Any]) -> Any:
+        """Return what `wrapper` makes of this call."""
+        result = wrapper(self)
+        if id(result) != self._result_id:
+            self.answered_by = self.answered_by or wrapper
+        return result
 
 
 def positional_names(signature: inspect.Signature) -> list[str]:

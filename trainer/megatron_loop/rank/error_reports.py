@@ -91,7 +91,9 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
     if cause.is_of_network:
         return ConnectionLost(generation, member, text, cause)
     if bug := bug_in(error):
-        return ScriptRaised(generation, member, step, bug.summary, bug.traceback, cause, bug_in=bug.feature)
+        return ScriptRaised(
+            generation, member, step, bug.summary, bug.traceback, cause, bug_in=bug.feature
+        )
     lines = traceback.format_list(users_frames(error)[-MOST_FRAMES:])
     shown = "".join(["Traceback (most recent call last):\n", *lines, text])
     step = error.step if isinstance(error, WeightsNotFinite) else step

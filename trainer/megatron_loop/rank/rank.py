@@ -333,7 +333,9 @@ class Rank:
                 if not self._has_hooks:
                     megatron = order.config.megatron
                     banned = order.snapshots.without if isinstance(order, Assignment) else ()
-                    install_hooks(is_bridge=megatron.bridge, is_mimo=bool(megatron.modules), banned=banned)
+                    install_hooks(
+                        is_bridge=megatron.bridge, is_mimo=bool(megatron.modules), banned=banned
+                    )
                     self._listen()
                 self._has_hooks = True
         elif isinstance(order, Assignment):

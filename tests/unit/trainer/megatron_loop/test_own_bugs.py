@@ -12,7 +12,7 @@ from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 
 FORK = """
 def step(model): return 1 / model, "loss"
-def renamed(other): pass
+def renamed(other): return other.size
 def decorated(*args, **named): return renamed(*args, **named)
 """
 
@@ -31,7 +31,7 @@ def bug_of(monkeypatch):
         exec(compile(f"def hook(call): {body}", "wings.py", "exec"), ours)
         hooks.install([hooks.Feature("flying", without, {"megatron.fork:step": ours["hook"]})])
         try:
-            exec(script, vars(fork))
+            exec(script, {"step": fork.step})
         except Exception as error:
             return bug_in(error)
         pytest.fail("nothing was raised")
@@ -46,6 +46,7 @@ def bug_of(monkeypatch):
         "call.arguments['gone']",
         "assert call() is None",
         "fork.renamed(model=1)",
+        "fork.renamed(1)",
         "fork.decorated(model=1)",
         "call.arguments['gone'] = 1; call()",
         "from megatron.fork import gone",
@@ -56,6 +57,12 @@ def test_a_hooks_wrong_assumption_is_a_bug_of_its_feature(bug_of, body):
     bug = bug_of(body)
     assert bug.feature == "flying" and bug.summary.startswith("everstep's code for flying raised")
     assert '"wings.py", line 1, in hook' in bug.traceback
+
+
+@pytest.mark.parametrize("script", ["first, second = step(1)", "step(1)[0]"])
+@pytest.mark.parametrize("body", ["return 1", "return bool(call())"])
+def test_a_hooks_result_that_the_caller_cannot_unpack_is_a_bug(bug_of, body, script):
+    assert bug_of(body, script).feature == "flying"
 
 
 def test_a_script_that_wraps_the_error_does_not_hide_the_bug(bug_of):
@@ -73,6 +80,9 @@ def test_a_needed_hook_costs_all_hooks_unless_a_levels_code_raised(bug_of, packa
     [
         ("call()", "step(0)"),
         ("call()", "step()"),
+        ("call()", "step(None)"),
+        ("return call()", "first, second, third = step(1)"),
+        ("return 1, 2", "first, second = step(1); first.typo"),
         ("call.arguments['model'] = 2; call()", "step(1, typo=2)"),
         ("next(call.arguments['model'])", "step(iter([]))"),
         ("next(iter(torch.utils.data.DataLoader(call.arguments['model'])))", "step([None])"),

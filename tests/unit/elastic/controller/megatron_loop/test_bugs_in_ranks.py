@@ -168,6 +168,7 @@ def test_a_resized_run_keeps_its_hooks_and_halts(training):
     stage.answer()
     stage.run()
     stage.commit(9)
+    stage.wait()
     bug(stage, step=10, times=2)
     save(stage, 9)
     check_halt(stage, "4 GPUs instead of the command's 6")
