@@ -134,9 +134,13 @@ class MegatronJob(Job):
         self.policy = policy = FailurePolicy(self, inputs.record, self._findings)
         self.errors = policy.evidence
         self._checks = RecoveryChecks(self, inputs.shape.workers)
-        self._states = MegatronStates(self, saves, checkpoints, self._checks)
+        self._states = MegatronStates(
+            self, saves, checkpoints, self._checks, policy.banned_features
+        )
         self._requests = SnapshotRequests(self)
-        self._end = MegatronEnding(self, self._states, policy, self._requests, checkpoints)
+        self._end = MegatronEnding(
+            self, self._states, policy, self._requests, checkpoints, inputs.shape.workers
+        )
         self._search = SnapshotSearch(self, self._states, saves)
         self._terminations = Terminations(self, self._states, self._requests)
         self._replacements = Replacements(self)
@@ -210,7 +214,8 @@ class MegatronJob(Job):
                 return self._refuse_guests(note, now)
             case ScriptRaised():
                 if is_current and self._restart_for is None:
-                    self._restart_for = f"{note.member.device} raised {note.error}"
+                    raised = " raised" if note.bug_in is None else ":"
+                    self._restart_for = f"{note.member.device}{raised} {note.error}"
                 has_run = self.committed >= self._states.first_step
                 result = self.errors.record_exception(note, now, has_run=has_run)
                 return result + self._cut_pause_short(now)
@@ -459,7 +464,8 @@ class MegatronJob(Job):
     def _findings(self) -> list[Ban]:
         """Return the bans that follow from the checks of recoveries and from a lack of memory."""
         bans = bans_for_mismatches(self._checks.mismatches)
-        if why := self._states.why_no_snapshots:
+        why = self._states.why_no_snapshots
+        if why and Subject.SNAPSHOTS not in self.policy.banned_features():
             bans.append(Ban(subject=Subject.SNAPSHOTS, source=Source.RANK, reason=why))
         return bans
 
@@ -542,6 +548,8 @@ class MegatronJob(Job):
         if self.policy.is_testing:
             return result
         result += self._judge(state, now)
+        if state.snapshot is not None and self._states.why_not_loaded:
+            return result + self.plan_now(now)
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
@@ -633,7 +641,7 @@ class MegatronJob(Job):
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
         plan = self._in_place.hand_to(self._rollbacks.hand_to(plan))
-        plan = self._with_snapshot_figures(plan, now)
+        plan = self.policy.hand_to(self._with_snapshot_figures(plan, now))
         self._results.carry_over(plan)
         result = self.policy.store()
         result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)
@@ -717,7 +725,7 @@ class MegatronJob(Job):
         if not self._survives_a_pause:
             return "the job takes no snapshots and has no --save, so a restart would lose it"
         for ban in self.policy.record.bans:
-            if 0 < replicas <= ban.replicas:
+            if 0 < replicas <= ban.replicas or ban.feature == Subject.FEWER_REPLICAS:
                 return ban.reason
         return self._checks.why_not(RecoveryKind.FEWER_REPLICAS) or super()._size_problem(replicas)
 

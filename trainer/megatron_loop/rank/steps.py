@@ -23,6 +23,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.messages import (
     Quiesce,
     RecoveryPhase,
@@ -279,9 +280,10 @@ class Steps:
     def _check_megatron(self) -> None:
         """Do without snapshots if this node's Megatron lacks what they need."""
         why = features.why_no_snapshots(has_fsdp=any(map(is_megatron_fsdp, self._state.model)))
-        self._can_read_state = not why
         if why and self._assignment.snapshots.restore is not None:
             raise RuntimeError(f"The snapshot cannot be loaded, because {why}. {features.REMEDY}.")
+        why = why or self._assignment.snapshots.without.get(Subject.SNAPSHOTS, "")
+        self._can_read_state = not why
         self._schedule.rule_out(why)
 
     # A step.

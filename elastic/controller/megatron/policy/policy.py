@@ -41,6 +41,7 @@ from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.failures import AttemptFailedEntry, BansEntry, RetryEntry
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
 from everstep.elastic.protocol.pair_tests import PairTested
+from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.health.pair_test import Outcome, Verdict
 
@@ -376,6 +377,11 @@ class FailurePolicy:
     def banned_features(self) -> dict[str, str]:
         """Return the features that are banned for bugs, with the reasons."""
         return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
+
+    def hand_to(self, plan: Plan) -> Plan:
+        """Tell the ranks of `plan` which features they must not use."""
+        assert plan.snapshots is not None
+        return replace(plan, snapshots=replace(plan.snapshots, without=self.banned_features()))
 
     def ban(self, ban: Ban) -> None:
         """Put a ban into force, in place of those that it covers."""
