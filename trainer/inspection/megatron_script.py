@@ -134,7 +134,7 @@ class _Read:
                 answer = msgspec.structs.replace(flags, files=files(), folders=new)
                 found.error = found.error or _unseen_load(outcome)
             except BaseException as error:
-                answer = _after_error(self.script, error, found.notes)
+                answer = _after_error(self.script, error, found)
             self.process.end(_FailedAfterAsking(answer) if may_blame_gpu else answer, found.error)
 
         def follow(made: Exec | None) -> NoReturn:
@@ -187,19 +187,24 @@ def _after_death(script: Script, code: int) -> Flags:
     return without_hooks(script, why)
 
 
-def _after_error(script: Script, error: BaseException, notes: list[str]) -> Flags | ModelRefused:
+def _after_error(
+    script: Script, error: BaseException, found: reading.Findings
+) -> Flags | ModelRefused:
     if isinstance(error, ModelRefused):
         return error
     if isinstance(error, NoHooks):
         why = str(error)
     elif bug := bug_in(error):
         why = f"{bug.summary}; report that to everstep's developers"
-        notes.append(f"WARNING: This is a bug of everstep's, not of the script:\n{bug.traceback}")
+        found.notes.append(
+            f"WARNING: This is a bug of everstep's, not of the script:\n{bug.traceback}"
+        )
     else:
         return Inconclusive(f"Reading {script.path} raised:\n{users_traceback(error)}")
     flags, args = without_hooks(script, why), parsed_flags()
     # The other notes are about flags that the hooks would have switched off.
-    flags.notes.extend(note for note in notes if note.startswith("WARNING"))
+    flags.notes.extend(note for note in found.notes if note.startswith("WARNING"))
+    flags.supplied.extend(note for note in found.supplied if note.startswith("WARNING"))
     save, load = (absolute_path(getattr(args, name, None)) for name in ("save", "load"))
     if args is not None and not (save and is_same_folder(load, save)):
         flags.notes.append(

@@ -118,16 +118,17 @@ class View(Namespace):
 
 
 def _parts(config: Any) -> list[Part]:
+    model = getattr(config, "model", None)
     data = getattr(config, "data", None)
     sections = [getattr(config, name, None) for name in _MEGATRON_LM_SECTIONS]
-    sections += [getattr(data, "dataloader", None), getattr(config.model, "transformer", None)]
+    sections += [getattr(data, "dataloader", None), getattr(model, "transformer", None)]
     if getattr(sections[-1], "num_query_groups", None):
         sections.append(SimpleNamespace(group_query_attention=True))
     dataset = getattr(data, "dataset", None)
     return [
         (dataset, _names(dataset).keys() & {"sequence_length"}),
         # These two are the number of positions and the padded vocabulary.
-        (config.model, _names(config.model).keys() - {"seq_length", "vocab_size"}),
+        (model, _names(model).keys() - {"seq_length", "vocab_size"}),
         *[(section, _names(section)) for section in sections],
     ]
 

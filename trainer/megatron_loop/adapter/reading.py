@@ -28,7 +28,7 @@ import torch
 from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
-from everstep.trainer.config.versions import hidden_checkout
+from everstep.trainer.config.versions import hidden_checkout, untested_megatron
 from everstep.trainer.megatron_loop.adapter import (
     copies,
     features,
@@ -212,6 +212,8 @@ class _Reader:
         """Hook into the Megatron that the script has just imported."""
         if warning := hidden_checkout():
             self.notes.append(f"WARNING: {warning}")
+        if warning := untested_megatron():
+            self.found.supplied.append(f"WARNING: {warning}")
         if why := READING.why_off():
             raise NoHooks(f"{why}; {NEWER_MEGATRON}")
         # Like a rank, look at Megatron before the script changes it. What is needed is known later.

@@ -108,7 +108,6 @@ FEWER_REPLICAS: Final = Feature(
     uses=(
         "get_num_microbatches",
         "mpu",
-        "megatron.training.global_vars:get_run_config from 0.21",
         "megatron.core.num_microbatches_calculator:_GLOBAL_NUM_MICROBATCHES_CALCULATOR",
         *in_module(
             "megatron.core.parallel_state",

@@ -24,7 +24,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPla
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.data import Loaders
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.limits import why_not
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
-from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 CONTAINER: Final = "megatron.training.config.container:PretrainConfigContainer"
@@ -84,11 +84,14 @@ class World:
                 f"The job cannot run on {self.real} of its {self.full} GPUs: {reason}. "
                 "Give it spare GPUs, or change that flag."
             )
+        arguments.edit(args, self._adapt)
+        return validated
+
+    def _adapt(self, args: Namespace) -> None:
         pin_bucket_size(args)
         if not self.plan.keeps_graphs:
             cuda_graphs.switch_off(args)
         rank_capacity.switch_off(args)
-        return validated
 
     def with_real_sizes(self, call: Call) -> Any:
         """Put the actual data-parallel size in `args` while a checkpoint is saved or loaded.
@@ -108,9 +111,8 @@ class World:
 
     def replicas(self) -> Replicas:
         from megatron.core import parallel_state
-        from megatron.training import get_args, global_vars
 
-        model = global_vars.get_run_config().model.transformer if _has_run_config() else get_args()
+        model = library.current().arguments()
         remaining = parallel_state.get_data_parallel_world_size()
         stages, interleaved = parallel_state.get_pipeline_model_parallel_world_size(), 0
         if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
@@ -120,9 +122,8 @@ class World:
         return Replicas(full, remaining, own, stages, interleaved, self.plan, step, consumed)
 
     def evaluation_count(self) -> int:
-        from megatron.training import get_args, global_vars
 
-        sizes = global_vars.get_run_config().validation if _has_run_config() else get_args()
+        sizes = library.current().arguments()
         # Up to 0.17, an evaluation has the batch sizes of training.
         samples: int = getattr(sizes, "eval_global_batch_size", None) or sizes.global_batch_size
         size: int = getattr(sizes, "eval_micro_batch_size", None) or sizes.micro_batch_size
@@ -145,11 +146,6 @@ class _FullParallelState:
     def get_data_parallel_world_size(self, with_context_parallel: bool = False, **more: Any) -> int:
         size: int = self._parallel_state.get_data_parallel_world_size(with_context_parallel, **more)
         return size if with_context_parallel else self._world.widen(size)
-
-
-def _has_run_config() -> bool:
-    """Return whether Megatron's loop reads its sizes from the run config, as from 0.21 on."""
-    return not Name.parse(BATCH_PARALLEL_SIZE).missing()
 
 
 def pin_bucket_size(args: Namespace) -> None:

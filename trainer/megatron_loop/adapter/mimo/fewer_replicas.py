@@ -24,6 +24,7 @@ from everstep.trainer.megatron_loop.adapter.mimo import bridges as mimo_bridges
 from everstep.trainer.megatron_loop.adapter.mimo.checkpoints import ModuleSizes
 from everstep.trainer.megatron_loop.adapter.mimo.grids import SmallerGrids
 from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import DealtLoader
+from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
@@ -172,7 +173,7 @@ class FullJob:
 
     def validate(self, call: Call) -> Any:
         validated = call()
-        pin_bucket_size(call.arguments["args"])
+        arguments.edit(call.arguments["args"], pin_bucket_size)
         return validated
 
     def train(self, call: Call) -> Any:

@@ -132,7 +132,7 @@ class TrainingState:
         has_fsdp = any(is_megatron_fsdp(it) or is_sharded_otherwise(it) for it in self.model)
         names = audit.restored_arguments().difference(COUNTERS)
         return {
-            "the state in args": additions.Attributes(library.current().arguments(), names),
+            "the state in args": additions.Attributes(library.current().parsed_arguments(), names),
             **additions.of_modules(self._modules, has_fsdp=has_fsdp),
             **additions.of_optimizer(self._outermost),
         }
@@ -456,7 +456,9 @@ def _shapes_of(model: list[Any]) -> str:
     named = (pair for chunk in model for pair in chunk.named_parameters())
     shapes = [(name, getattr(p, "orig_param", p).shape) for name, p in named]
     elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
-    optimizer = library.current().arguments().optimizer
+    # Stored snapshots have the flag's spelling, such as dist_muon, which the container changes.
+    loop = library.current()
+    optimizer = getattr(loop.parsed_arguments(), "optimizer", None) or loop.arguments().optimizer
     return f"{len(shapes)} tensors with {elements:,} parameters (shapes {digest[:8]}, {optimizer})"
 
 
