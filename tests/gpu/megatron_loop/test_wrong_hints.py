@@ -22,6 +22,10 @@ if __name__ == "__main__":
         launches = Path(__file__).with_name("run").joinpath("journal.jsonl").read_text()
         launch = launches.count('"event":"finish"')
         sys.argv += f"{unread}".split()
+    # Without hooks, Megatron would try to build what its wheel already has.
+    from megatron.core.datasets import utils
+
+    utils.compile_helpers = lambda: None
     runpy.run_path("{script}", run_name="__main__")
 """
 OVERRIDES = " ".join(f"--set {each}" for each in SETTINGS)

@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import (
     FEWER_REPLICAS,
     VARYING_BATCHES,
 )
+from everstep.trainer.megatron_loop.adapter.final_flags import BRIDGE_FINAL_FLAGS, FINAL_FLAGS
 from everstep.trainer.megatron_loop.adapter.fsdp.feature import FSDP_SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.in_place.feature import KEPT_DATA
@@ -90,6 +91,8 @@ def in_order() -> tuple[Feature, ...]:
         # This sees the script's flags before any other hook has adapted them to the plan.
         same_inputs,
         inputs.PLANNED_WORLD,
+        # This reports the config container before a plan edits it.
+        BRIDGE_FINAL_FLAGS if isinstance(library.current(), Bridge) else FINAL_FLAGS,
     )
 
 

@@ -93,7 +93,8 @@ class _Confirmation:
             self._relaunch(Relaunch(f"the script has its own training loop; {CALL_PRETRAIN}"))
 
     def _confirm(self, args: Namespace) -> None:
-        if self._has_flags:
+        # The hooks that see the flags before the plan's edits may be switched off.
+        if self._has_flags or (self._comparison.resumes and not self._unedited.values):
             return
         self._has_flags = True
         try:

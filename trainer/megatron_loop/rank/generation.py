@@ -48,6 +48,7 @@ from everstep.trainer.megatron_loop.base.errors import (
     is_lost_peer,
 )
 from everstep.trainer.megatron_loop.base.signed_store import SignedStore
+from everstep.trainer.megatron_loop.rank.confirmation import confirm_facts
 from everstep.trainer.megatron_loop.rank.global_batch import batch_plan, divide_global_batch
 from everstep.trainer.megatron_loop.rank.steps import Steps
 from everstep.trainer.megatron_loop.rank.worlds import World
@@ -142,9 +143,10 @@ class _InFullReplica(Generation):
     def _attach(self) -> None:
         assignment, link, watch = self._assignment, self._link, self._watch
         self._check_same_features()
+        baseline = Baseline(assignment, self._world.store)
         hooks.attach(
             PlannedWorld(assignment.rank, assignment.world_size),
-            SameInputs(Baseline(assignment, self._world.store)),
+            SameInputs(baseline),
         )
         if assignment.plan.checkpoint is None and assignment.snapshots.restore is None:
             hooks.attach(InitialWeights(assignment))
@@ -165,6 +167,8 @@ class _InFullReplica(Generation):
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         self._steps = Steps(assignment, link, watch, votes, guests, self._resources)
+        if baseline.is_new:
+            confirm_facts(assignment, link, self._interruption, self._steps.do_without_snapshots)
         hooks.attach(AfterTraining(self._steps.report_last_save))
         if assignment.plan.resume_step >= assignment.config.train.steps:
             # Only the script's work after training is left.

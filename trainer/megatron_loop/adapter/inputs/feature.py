@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
-from everstep.trainer.megatron_loop.adapter.final_flags import BRIDGE_FINAL_FLAGS, FINAL_FLAGS
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.inputs.before_pretrain import (
     NewOptimizers,
@@ -60,8 +59,3 @@ PLANNED_WORLD: Final = Feature(
         }
     },
 )
-
-
-def confirming(*, is_bridge: bool) -> list[Feature]:
-    """Return the features that report the script's flags, around the hooks that edit them."""
-    return [BRIDGE_FINAL_FLAGS if is_bridge else FINAL_FLAGS]
