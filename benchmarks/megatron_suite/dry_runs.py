@@ -56,7 +56,7 @@ def preload(checkout: Path) -> None:
     factory = argument_utils.ArgumentGroupFactory
     help_texts = factory._get_field_docstrings
     known = cache(lambda section: help_texts(object.__new__(factory), section))
-    factory._get_field_docstrings = lambda _, section: known(section)
+    factory._get_field_docstrings = lambda _, src_cfg_class: known(src_cfg_class)
     arguments.add_megatron_arguments(ArgumentParser())
     with redirect_stdout(None):
         runpy.run_path(str(checkout / "pretrain_gpt.py"))

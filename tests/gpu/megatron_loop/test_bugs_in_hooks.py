@@ -1,6 +1,7 @@
 """A job whose hooks have a bug trains to its end without that feature, or without hooks."""
 
 import re
+import shutil
 from functools import partial
 from pkgutil import resolve_name
 
@@ -42,8 +43,11 @@ def test_a_job_continues_without_the_features_that_have_bugs(stock, tmp_path):
     assert "everstep itself failed" in job.run.output and "batches/recorder.py" in job.run.output
 
 
-def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp_path):
-    bug = partial(plant, "rank.steps:Steps", "step_logged", 5)
+def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp_path, monkeypatch):
+    # Without hooks, Megatron runs `make`, although its wheel has no Makefile.
+    (tmp_path / "make").symlink_to(shutil.which("true"))
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    bug = partial(plant, "rank.steps:Steps", "step_logged", 6)
     job = run_job(tmp_path, *FLAGS, SAVES, gpus=1, patches=[bug])
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert job.entries("checkpoint")[-1]["step"] == job.run.steps[-1]["step"] > 2

@@ -11,7 +11,7 @@ from megatron.training.arguments import add_megatron_arguments
 # Megatron's parser finds the help texts of its flags in the source of its config classes.
 _read = ArgumentGroupFactory._get_field_docstrings
 _known = cache(lambda section: _read(object.__new__(ArgumentGroupFactory), section))
-ArgumentGroupFactory._get_field_docstrings = lambda _, section: dict(_known(section))
+ArgumentGroupFactory._get_field_docstrings = lambda _, src_cfg_class: dict(_known(src_cfg_class))
 add_megatron_arguments(ArgumentParser())
 
 # Every tokenizer imports transformers. Where that is missing, a test may still add it to the path.

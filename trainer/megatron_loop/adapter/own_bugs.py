@@ -153,7 +153,8 @@ def _bug(
     culprit = blamed[0]
     part = f"code for {feature.name}" if feature else "own code"
     text = describe(error)
-    shown = places[: len(places) - len(blamed) + MAX_FRAMES]
+    callers = [it for it in blamed[1:] if it.module != Call.__module__]
+    shown = places[: places.index(culprit) + 1] + callers[:MAX_FRAMES]
     stack = traceback.StackSummary.extract((it.frame, it.line) for it in reversed(shown))
     return Bug(
         f"everstep's {part} {verb} {text} (in line {culprit.line} of {culprit.module})",
