@@ -210,6 +210,7 @@ LOADING = {
         HALF,
         Start("--load staged", edit=move("saved", "base")),
         habits="stages_its_checkpoint",
+        is_misread=True,
         says="resumes after iteration 4",
     ),
     "a run continues in another folder": scenario(

@@ -112,6 +112,8 @@ def _check_reference(scenario, seen, folder):
 def _check_protection(scenario, folder):
     """It would be easy to agree with torchrun by doing no more than it does."""
     entries = journal_of(folder / "job")
+    assert scenario.is_misread or not any(each.get("unconfirmed") for each in entries)
+    assert not any(each.get("is_everstep_bug") for each in entries)
     if scenario.snapshot_interval > 1:
         assert any(folder.glob("start-1/no-snapshot-*")), "Every iteration got a snapshot."
     if scenario.in_place:

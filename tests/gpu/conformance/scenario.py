@@ -58,6 +58,8 @@ class Scenario:
     """A folder with another Megatron than the installed one."""
     snapshots: bool = True
     """Whether the job must take snapshots."""
+    is_misread: bool = False
+    """Whether the ranks may contradict the advance read, which launches the job again."""
     in_place: bool = False
     """Whether some rank must keep its process through a recovery."""
     snapshot_interval: int = 1

@@ -48,13 +48,16 @@ class BrokenHook:
     def plant(self):
         for feature, table, name, hook in _hooks():
             if (feature.name, hook.__qualname__) == (self.feature, self.hook):
-                table[name] = _preceded(hook, partial(self._strike, hook))
+                # The error must seem to come from the hook's own module.
+                source = "lambda *args: None.planted_bug if is_due() else hook(*args)"
+                names = {"__name__": hook.__module__, "hook": hook, "is_due": self._is_due}
+                table[name] = eval(compile(source, inspect.getfile(hook), "eval"), names)
 
-    def _strike(self, hook):
-        if _phase() >= self.phase:
-            Path(os.environ["RECORD"], "hook-raised").touch()
-            # The error must come from the hook's own module.
-            exec(compile("None.planted_bug", inspect.getfile(hook), "exec"), hook.__globals__)
+    def _is_due(self):
+        if _phase() < self.phase:
+            return False
+        Path(os.environ["RECORD"], "hook-raised").touch()
+        return True
 
 
 def _phase():
