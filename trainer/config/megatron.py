@@ -252,6 +252,8 @@ class MegatronConfig(Settings):
     """Whether the script calls Megatron Bridge instead of Megatron-LM."""
     context: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """The script's `--context-parallel-size`."""
+    expert_sizes: tuple[Annotated[int, Field(ge=1, le=MOST_DEVICES)], ...] = ()
+    """The expert-parallel size and the experts' TP size, if the model has experts."""
     replicas_together: int = Field(default=1, ge=1, le=MOST_DEVICES)
     """Number of replicas that are dropped together after a failure, to keep the job's
     context-parallel groups, expert-parallel groups and optimizer instances complete. `everstep

@@ -12,9 +12,7 @@ def parallel_sizes(config: RunConfig) -> dict[str, int]:
     megatron, parallel = config.megatron, config.parallel
     sizes = {"TP": parallel.tensor, "PP": parallel.pipeline}
     sizes |= {"VPP": megatron.virtual_stages, "CP": megatron.context}
-    model = megatron.guests.model
-    if model is not None and model.experts:
-        sizes |= {"EP": model.expert_parallel, "ETP": model.expert_tensor}
+    sizes |= zip(("EP", "ETP"), megatron.expert_sizes, strict=False)
     for module in megatron.modules:
         sizes |= {f"{module.name} TP": module.tensor, f"{module.name} PP": module.stages}
     return sizes

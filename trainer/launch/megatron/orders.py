@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from everstep.elastic.checkpoint.last_load import LastLoad, LoadFlags
 from everstep.trainer.config.checkpoint_flags import SAVE
-from everstep.trainer.script.training_options import SKIPS_AND_SEED
+from everstep.trainer.script.training_options import scales_with_batch
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +71,9 @@ def new_options(
     """Name the `training_options` whose values are in none of the run's `known` commands."""
     names = set(now).union(*known)
     new = {name for name in names if all(each.get(name) != now.get(name) for each in known)}
-    if is_resized and "global_batch_size" in new:
+    if is_resized:
         # A batch script may scale the batch with its nodes, and the schedule with the batch.
-        new &= SKIPS_AND_SEED
+        new = {name for name in new if not scales_with_batch(name)}
     return sorted(new)
 
 

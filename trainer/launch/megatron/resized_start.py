@@ -18,6 +18,7 @@ from everstep.trainer.config.parallel_sizes import parallel_sizes, unfollowed_ch
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.megatron.start import ANEW, MegatronStart
 from everstep.trainer.launch.resume import NotResumable
+from everstep.trainer.script import snapshot
 
 
 def changed_sizes(written: SnapshotId, last: LastLoad, config: RunConfig) -> str:
@@ -27,6 +28,12 @@ def changed_sizes(written: SnapshotId, last: LastLoad, config: RunConfig) -> str
     if len(files) not in (0, ranks) and _is_bound_to_rank(files[0]):
         return f"the world size from {len(files)} to {ranks}"
     return unfollowed_changes(last.parallel_sizes, parallel_sizes(config))
+
+
+def is_guessed(config: RunConfig) -> bool:
+    """Return whether the sizes come neither from a read of the script nor from its ranks."""
+    code = snapshot.current()
+    return code is not None and code.start.is_guessed and config.megatron.facts_from == "read"
 
 
 def _is_bound_to_rank(first_shard: Path) -> bool:

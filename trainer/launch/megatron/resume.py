@@ -48,7 +48,11 @@ from everstep.trainer.launch.megatron.ordered_start import (
     check_is_requeue,
 )
 from everstep.trainer.launch.megatron.orders import Order, order_since
-from everstep.trainer.launch.megatron.resized_start import changed_sizes, without_snapshot
+from everstep.trainer.launch.megatron.resized_start import (
+    changed_sizes,
+    is_guessed,
+    without_snapshot,
+)
 from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingSaved, as_flags_say
 from everstep.trainer.launch.resume import (
     NotResumable,
@@ -130,6 +134,9 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
     is_order = bool(order.changes or order.tracker_was)
     is_newest = written is not None and written.step >= latest.iteration and not is_order
     resized = changed_sizes(written, last, config) if written and last and is_newest else ""
+    if resized and not latest.checkpoint and is_guessed(config):
+        # That would be a refusal, so the ranks must confirm the sizes first.
+        resized = ""
     if is_order and (saved is not None or latest.checkpoint or written):
         found = as_ordered(found, latest, order, config, history.first_iteration)
     elif written and is_newest and not resized:

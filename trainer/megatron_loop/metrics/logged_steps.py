@@ -83,9 +83,10 @@ class LoggedSteps:
         """Record what finished iterations have logged, and sync the file to survive a node loss."""
         self._append(marks)
 
-    def offline_files(self) -> list[Path]:
-        """Return the offline W&B files of earlier processes, which cannot be edited."""
-        headers = map(_header, self._earlier)
+    def offline_files(self, attempt: Attempt) -> list[Path]:
+        """Return the offline W&B files of the attempt's earlier processes."""
+        paths = (path for path in self._earlier if not path.with_suffix(".kept").exists())
+        headers = filter(attempt.includes, map(_header, paths))
         return [Path(header["offline_file"]) for header in headers if "offline_file" in header]
 
     def roll_back(self, iteration: int, attempt: Attempt, curves: Path | None) -> None:

@@ -170,7 +170,7 @@ class Loggers:
             attempt = self._find_attempt()
             record.note(begins=iteration, generation=attempt.generation, options=attempt.options)
             is_offline = self._run is not None and self._run.offline
-            offline_files = record.offline_files() if is_offline else []
+            offline_files = record.offline_files(attempt) if is_offline else []
             record.roll_back(iteration, attempt, self._event_file and self._event_file.parent)
             if self._run is None:
                 return

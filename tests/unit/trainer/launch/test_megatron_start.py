@@ -485,7 +485,13 @@ def goes_back(job, *iterations):
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 @pytest.mark.parametrize(
     "change",
-    ["--iterations-to-skip 12 13", "--seed=2", "--clip-grad 0.5", "optimizer.adam_beta2=0.9"],
+    [
+        "--iterations-to-skip 12 13",
+        "--seed=2",
+        "--clip-grad 0.5",
+        "--attention-softmax-in-fp32",
+        "optimizer.adam_beta2=0.9",
+    ],
 )
 def test_another_attempt_with_a_spent_ckpt_step_is_refused(job, change, has_checkpoint):
     stage = goes_back(job, *[30] * has_checkpoint)
@@ -514,6 +520,7 @@ def test_another_attempt_starts_if_the_run_is_at_that_checkpoint(job):
         ("--lr=0.001", 4),
         ("--micro-batch-size 2", 2),
         ("--global-batch-size 4 --lr-warmup-iters 20", 2),
+        ("--lr-decay-iters 200", 2),
     ],
 )
 def test_what_a_batch_script_works_out_anew_is_a_requeue(job, change, replicas):
@@ -580,6 +587,14 @@ def test_another_tp_size_is_refused_if_the_run_has_only_a_snapshot(job, has_base
         job.prepare(folder=folder)
     forget_newer_fields(job)
     assert job.prepare(folder=folder).found.iteration == 25
+
+
+def test_guessed_sizes_refuse_no_run_that_has_only_a_snapshot(job, monkeypatch):
+    job.trains()
+    job.has_snapshot(SnapshotId(1, 24))
+    resize(job, 4, 2)
+    monkeypatch.setattr("everstep.trainer.launch.megatron.resume.is_guessed", lambda _: True)
+    assert job.prepare(folder=job.save).found.iteration == 25
 
 
 def test_a_snapshot_stays_if_a_full_disk_kept_its_sizes_from_being_recorded(job, monkeypatch):

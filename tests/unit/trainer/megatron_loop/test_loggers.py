@@ -146,6 +146,12 @@ def test_going_back_keeps_the_earlier_curves_through_later_recoveries(
     assert [point for point in points if point[1] > 1] == [(3000, 3.0), (4000, 4.0)]
 
 
+def test_an_offline_wandb_run_replaces_only_those_of_its_own_attempt(tmp_path: Path) -> None:
+    LoggedSteps(tmp_path).note(offline_file="diverged", begins=0, generation=1)
+    LoggedSteps(tmp_path).note(offline_file="killed", begins=4, generation=2)
+    assert LoggedSteps(tmp_path).offline_files(Attempt(3, 2)) == [Path("killed")]
+
+
 def test_skipping_one_batch_logs_no_iteration_twice(tmp_path: Path) -> None:
     train(tmp_path, Service(), 0, 2, 1.0, planned(tmp_path, 1))
     skip = SimpleNamespace(generation=1, only_skips=True)
