@@ -279,6 +279,7 @@ OWN_STATE = {
         Start("--exit-interval 7", at={6: "kill"}),
         Start("--iterations-to-skip 3 --exit-interval 6", edit=go_back_to(2)),
         habits="writes_tensorboard",
+        intended="curves_are_trimmed",
     ),
     "an optimizer reset in the container holds once": scenario(
         HALF,

@@ -53,8 +53,17 @@ def fewer_gpus(it):
     checkpoints then have fewer files."""
     if it.kind != "checkpoint" or not (it.is_loadable and isinstance(it.theirs, dict)):
         return False
-    has_same_state = it.ours | {"file names": ""} == it.theirs | {"file names": ""}
+    has_same_state = it.ours | {"shard names": ""} == it.theirs | {"shard names": ""}
     return has_same_state and any(start.loses_a_gpu for start in it.history)
+
+
+def curves_are_trimmed(it):
+    """**An iteration that is repeated after a failure has one point** in
+    [TensorBoard](monitoring.md#tensorboard-and-wb), instead of two."""
+    if it.kind != "curve" or not it.theirs or not any(start.at for start in it.history):
+        return False
+    has_gone_back = any(start.may_go_back for start in it.history)
+    return it.ours == ([*dict.fromkeys(it.theirs)] if has_gone_back else it.theirs[-1:])
 
 
 def sigterm_saves_first(it):
@@ -156,6 +165,7 @@ def missing_switches(_):
 INTENDED = (
     more_is_saved,
     fewer_gpus,
+    curves_are_trimmed,
     sigterm_saves_first,
     substitutes,
     orders_hold_once,

@@ -89,16 +89,16 @@ def _files(job):
 
 
 def _curves(folder):
-    """Return each iteration's losses in TensorBoard, of which several attempts leave several."""
+    """Return each iteration's losses in TensorBoard, the oldest first."""
     seen = {}
     with patch.object(sys, "path", [*sys.path, str(add_on("optional"))]):
         from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
-        for path in folder.rglob("*tfevents*"):
+        for path in sorted(folder.rglob("*tfevents*")):
             for event in LegacyEventFileLoader(str(path)).Load():
                 for value in event.summary.value:
                     if value.tag == "lm loss":
-                        seen.setdefault(("curve", event.step), set()).add(value.simple_value)
+                        seen.setdefault(("curve", event.step), []).append(value.simple_value)
     return seen
 
 
@@ -115,7 +115,10 @@ def _load(folder):
             tensors = saved_tensors(folder.parent, int(folder.name.removeprefix("iter_")))
     except (Exception, checkpoint.CheckpointException):
         return UNLOADABLE
-    parts = {"file names": [os.fsencode(it.name) for it in sorted(folder.iterdir())]}
+    parts = {}
+    for path in sorted(folder.iterdir()):
+        part = "shard names" if path.suffix == ".distcp" else "file names"
+        parts.setdefault(part, []).append(os.fsencode(path.name))
     for name, tensor in sorted(tensors.items()):
         part = "optimizer" if "optimizer" in name else "weights"
         parts.setdefault(part, []).append(tensor.numpy().tobytes())

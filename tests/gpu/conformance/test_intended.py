@@ -18,7 +18,7 @@ FAULTS = {
     "training ends early": ("last iteration", "", 8, 6),
     "other samples are trained": ("samples", 3, {1, 2}, {1, 3}),
     "an evaluation is left out": ("evaluated samples", 4, {1, 2}, None),
-    "a curve loses a point": ("curve", 3, {4.2}, None),
+    "a curve loses a point": ("curve", 3, [4.2], None),
     "a failure looks like success": ("exit code", 0, 1, 0),
     "a good job halts": ("exit code", 0, 0, 3),
     "cleanup code runs early": ("handler", "finally on rank 0", 1, 2),

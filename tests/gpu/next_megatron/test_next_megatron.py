@@ -17,12 +17,13 @@ from random import Random
 from unittest.mock import patch
 
 import pytest
+import yaml
 
 from tests.e2e.jobs import forked
 from tests.gpu.conformance import launchers
 from tests.gpu.conformance.catalog import NO_DROPOUT
 from tests.gpu.conformance.comparison import saved_iteration
-from tests.gpu.conformance.observations import journal_of, output_of
+from tests.gpu.conformance.observations import UNLOADABLE, journal_of, output_of
 from tests.gpu.conformance.scenario import Start, scenario
 from tests.gpu.next_megatron import changes
 from tests.gpu.next_megatron.own_hooks import BrokenHook, take_inventory
@@ -31,7 +32,8 @@ from tests.gpu.stock_megatron.oracle import StockFailed
 pytestmark = pytest.mark.chaos
 
 CHANGES = 40
-MAX_HALTS = 4
+# It would be easy to finish by always giving up the hooks.
+MAX_OUTCOMES = {"halted": 4, "completed without hooks": CHANGES // 2}
 MAX_DRAWS = 6
 ITERATIONS = 16
 # torchrun gets a kill too, which shows that the changed Megatron can still resume.
@@ -51,8 +53,8 @@ class Unchanged:
     """The feature, hook and phase of each hook that ran."""
     names: dict
     """The names that those features declare, with the parameters of functions."""
-    halts: list = field(default_factory=list)
-    """The changes that have halted the job so far."""
+    outcomes: dict = field(default_factory=dict)
+    """The changes so far, by their outcome."""
 
 
 @pytest.fixture(scope="module")
@@ -62,8 +64,6 @@ def unchanged(tmp_path_factory):
     assert (
         train(JOB, reference, folder / "everstep", partial(take_inventory, folder)) == "completed"
     )
-    events = [each["event"] for each in journal_of(folder / "everstep/job")]
-    assert "waiting_for_devices" not in events
     hooks = [*map(json.loads, sorted({*(folder / "hooks").read_text().splitlines()}))]
     declared = json.loads((folder / "names").read_text())
     names = dict(each for feature, _, _ in hooks for each in declared[feature])
@@ -84,11 +84,11 @@ def test_a_change_costs_at_most_the_protection(number, unchanged, tmp_path):
         print(f"\n{change}", end=" ")
         outcome = train(JOB, unchanged.reference, tmp_path, change.plant)
         assert (tmp_path / "start-1/hook-raised").exists()
-        assert "planted_bug" in output_of(tmp_path / "start-1")
+        assert re.search("everstep's .* raised .*planted_bug", output_of(tmp_path / "start-1"))
     print(outcome, end=" ")
-    if outcome == "halted":
-        unchanged.halts.append(change)
-        assert len(unchanged.halts) <= MAX_HALTS, unchanged.halts
+    alike = unchanged.outcomes.setdefault(outcome, [])
+    alike.append(change)
+    assert len(alike) <= MAX_OUTCOMES.get(outcome, CHANGES), alike
 
 
 def a_new_name(random, names):
@@ -160,6 +160,12 @@ def train(job, reference, folder, *patches):
     if seen["exit code", 0] == 0:
         assert (outcome, saved_iteration(seen)) == ("completed", ITERATIONS), output[-4000:]
         assert len([*record.glob("event-*")]) == len(START.at)
+        assert seen["checkpoint", f"saved/iter_{ITERATIONS:07}"] != UNLOADABLE
+        assert seen["evaluated samples", 10] == reference["evaluated samples", 10]
+        if yaml.safe_load(summary.with_name("config.yaml").read_text())["megatron"]["why_no_hooks"]:
+            outcome += " without hooks"
+        elif any(each["event"] == "waiting_for_devices" for each in journal_of(folder / "job")):
+            outcome += " without shrinking"
     else:
         # Only a run that has trained may halt, and it keeps all that it has committed.
         assert outcome == "halted" and "cannot continue without hooks" in output, output[-4000:]
