@@ -41,6 +41,8 @@ class NodeInfo(msgspec.Struct, frozen=True):
     """The reason why this node cannot join, if any."""
     saved: int = -1
     """The step of the latest checkpoint, or -1 if there is none."""
+    is_unread: bool = False
+    """Whether `settings` are not those of a successful read of the script."""
 
 
 class End(msgspec.Struct, frozen=True):
@@ -139,6 +141,16 @@ def has_majority(present: Set[int], nodes: int, launched: Set[int]) -> bool:
     from the run directory, but apply the same rule to those that they miss, and stop.
     """
     return 2 * len(present) > nodes or 2 * len(present & launched) > len(launched)
+
+
+def with_read_problems(infos: Sequence[NodeInfo]) -> list[NodeInfo]:
+    """Blame the nodes that could not read the script, if they disagree with those that could."""
+    read = {info.settings for info in infos if not (info.is_unread or info.problem)}
+    problem = "It could not read the script, although other nodes could. See its log."
+    return [
+        replace(it, problem=problem) if it.is_unread and read and it.settings not in read else it
+        for it in infos
+    ]
 
 
 def with_clock_problems(infos: Sequence[NodeInfo]) -> list[NodeInfo]:

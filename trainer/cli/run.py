@@ -113,6 +113,7 @@ def run_and_exit(
             loaded = relaunched(loaded, ended.relaunch)
             if follows_save:
                 target = default_run_dir(loaded) or target
+            target = own_run_dir(loaded, target)
             ended = run_job(loaded, injected, target, loaded.job)
     except (RunRefused, ConfigError) as error:
         refuse(with_arguments(str(error)) if loaded.adapts_megatron_script else str(error))

@@ -66,7 +66,8 @@ def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
         for name in names:
             del settings[section][name]
     if facts["megatron"].get("why_no_hooks") and source != "read":
-        # These need hooks, and their loss changes no sample.
+        # These need hooks, which a job gives up only when it has nothing left to skip.
+        del settings["data"]["leave_out"]
         del settings["parallel"]["min_replicas"], settings["parallel"]["max_replicas"]
         del settings["rerun"]["on_correct_result"], settings["train"]["batch_tolerance"]
     settings = merged(settings, facts)

@@ -10,7 +10,7 @@ import json
 import os
 import re
 import sys
-from typing import Final
+from typing import Any, Final
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from everstep.trainer.config.checkpoint_flags import Treatment, options
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS
+from everstep.trainer.config.script import Script
 from everstep.trainer.config.updated import (
     BY_FLAGS,
     BY_USER,
@@ -33,7 +34,7 @@ from everstep.trainer.config.updated import (
 )
 from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.job_code import open_script
-from everstep.trainer.launch.megatron.flags import config_of_flags, keeping_save, read_flags
+from everstep.trainer.launch.megatron.flags import Flags, config_of_flags, keeping_save, read_flags
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_changes, command_line, snapshot, user_files
 from everstep.trainer.script.snapshot import Snapshot
@@ -70,7 +71,7 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     config = updated(started_with, order.current)
     code = code_changes.with_changes(first_code, order.current.files if order.current else b"")
     asked = _as_asked(config, request)
-    new_config, new_code = _read(asked, code, keeps_code=request.keeps_code)
+    new_config, new_code = _read(asked, code, _misread(config, code), keeps_code=request.keeps_code)
 
     files = code_changes.encoded_changes(first_code, new_code)
     if len(files) > MOST_CODE_BYTES:
@@ -132,7 +133,26 @@ def _as_asked(config: RunConfig, request: UpdateRequested) -> RunConfig:
     return asked
 
 
-def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunConfig, Snapshot]:
+def _misread(running: RunConfig, code: Snapshot) -> dict[str, Any]:
+    """Return what a read makes of the running command, if the ranks have had to correct that."""
+    if running.megatron.facts_from == "read":
+        return {}
+    script = running.script.called
+    assert script is not None
+    snapshot.hold(code)
+    read = config_of_flags(script, _flags(script, running))
+    return {name: value_of(read, name) for name in (*FROM_FLAGS, *BY_FLAGS)}
+
+
+def _flags(script: Script, config: RunConfig) -> Flags:
+    # A running job cannot be launched again, so an update has no other source of facts.
+    with patch.dict(os.environ, {MAY_CREATE_FILES: "1"}):
+        return keeping_save(script, read_flags(script), config.checkpoint.location)
+
+
+def _read(
+    asked: RunConfig, code: Snapshot, misread: dict[str, Any], *, keeps_code: bool
+) -> tuple[RunConfig, Snapshot]:
     """Run the script up to its call of `pretrain`, and return the new configuration and code.
 
     With `keeps_code`, the job's `code` runs instead of the files on disk. Raises ValueError.
@@ -148,10 +168,11 @@ def _read(asked: RunConfig, code: Snapshot, *, keeps_code: bool) -> tuple[RunCon
     new_code = snapshot.current()
     assert new_code is not None
     _check_syntax(code, new_code)
-    # A running job cannot be launched again, so an update has no other source of facts.
-    with patch.dict(os.environ, {MAY_CREATE_FILES: "1"}):
-        flags = keeping_save(script, read_flags(script), asked.checkpoint.location)
+    flags = _flags(script, asked)
     meant = config_of_flags(script, flags)
+    unchanged = [name for name, value in misread.items() if value_of(meant, name) == value]
+    if unchanged and not meant.megatron.why_no_hooks:
+        meant = with_settings(meant, {name: value_of(asked, name) for name in unchanged})
     _check_state_fits(asked, meant)
     config = with_settings(asked, {name: value_of(meant, name) for name in BY_FLAGS})
     if not keeps_code:

@@ -36,6 +36,7 @@ from everstep.elastic.allocation.node_membership import (
     reachable,
     verdict,
     with_clock_problems,
+    with_read_problems,
     without_unfit,
 )
 from everstep.elastic.allocation.node_rendezvous import StartFolder, current_start
@@ -64,6 +65,7 @@ from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
+from everstep.trainer.script import snapshot
 
 SINFO_SECONDS = 15.0
 """The time between two questions to Slurm about the nodes that have not come yet."""
@@ -147,7 +149,7 @@ class Rendezvous:
             replace(info, saved=self._saved) if info.node == allocation.node else info
             for info in infos
         ]
-        infos = with_clock_problems(infos)
+        infos = with_read_problems(with_clock_problems(infos))
         needed = None
         no_layout = ""
         may_be_fewer = False
@@ -357,8 +359,10 @@ class Rendezvous:
                 find_etcd()
                 check_programs()
             address = str(socket.getaddrinfo(host, 0)[0][4][0])
+            code = snapshot.current()
             self._info = replace(
                 info,
+                is_unread=bool(config.megatron.why_no_hooks or (code and code.start.is_guessed)),
                 host=address,
                 addresses=tuple(interfaces()),
                 ports=(reserved_port(address), reserved_port(address)),

@@ -112,16 +112,16 @@ def run_agent(
     _check_endpoints(written, "agent")
     config = for_agent(written, run_dir) if isinstance(written, ShortJob) else written
     config, faults = with_faults(config, faults_file)
-    if started is not file and node >= nodes_for(config.cluster, config.parallel):
-        notify(f"The running job has no node {node}, so this agent stays idle until SIGTERM.")
-        asyncio.run(_until_signal())
-        return None
+    if started is file and config.megatron.facts_from == "read":
+        _check_node(config, node)
     join_stored_job(config, run_dir)
     role = Role(range(node, node + 1), host, is_launched=is_launched)
 
     def launch(config: RunConfig) -> object:
-        # Without its hooks, a job no longer has the optional nodes of parallel.max_replicas.
-        _check_node(config, node)
+        # The file has changed, or the job has lost parallel.max_replicas along with its hooks.
+        if node >= nodes_for(config.cluster, config.parallel):
+            notify(f"The running job has no node {node}, so this agent stays idle until SIGTERM.")
+            return asyncio.run(_until_signal())
         run = prepare(config, faults, run_dir, role).run
         run = replace(run, file=started.shared) if joins else run
         own = host or own_address(

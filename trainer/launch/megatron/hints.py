@@ -16,6 +16,7 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.facts import facts_for_size, facts_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
@@ -40,7 +41,10 @@ def hint_for_command(
     flags, error = _try_read(read, script)
     failure = error or _failure_in(flags)
     if not failure:
-        return flags
+        earlier = read_config(run_dir) if run_dir and not may_guess else {}
+        why = earlier.get("megatron", {}).get("why_no_hooks")
+        # The read of the run's first start may have failed by chance.
+        return without_hooks(script, why) if why else flags
     save = flags.own_save or given_save(script)
     run_dir = run_dir or (Path(save, "run") if save else None)
     guess = _guess(read, script, run_dir) if may_guess else None
@@ -51,7 +55,7 @@ def hint_for_command(
         raise Inconclusive(f"{error}\nA start would run this command at the level `restarts`.")
     if error:
         flags.notes.append(f"WARNING: {error}")
-    return flags
+    return structs.replace(flags, own_save=save or None)
 
 
 def hint_for_file(read: Read, config: RunConfig) -> Flags:
@@ -113,11 +117,16 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
     if not has_hooks:
         return None
     facts = facts_for_size(earlier, script.world_size)
-    if facts is None or tuple(earlier["script"]["arguments"]) != script.arguments:
+    before = replace(script, arguments=tuple(earlier["script"]["arguments"]))
+    if facts is None or given_save(before) != given_save(script):
+        return _of_command_line(read, script)
+    if before != script:
         parsed = _of_command_line(read, script)
-        save = parsed and parsed.settings["checkpoint"].get("location")
         # The command line is newer, but the run would be refused if the script adds to its --save.
-        if facts is None or save == facts["checkpoint"].get("location"):
+        if parsed and (
+            parsed.settings["checkpoint"].get("location") == facts["checkpoint"].get("location")
+            or parsed.settings["megatron"].get("why_no_snapshots") == TRAINS_NOTHING
+        ):
             return parsed
     start = snapshot.Start()
     with suppress(OSError):

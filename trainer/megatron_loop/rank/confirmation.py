@@ -17,6 +17,7 @@ from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
 from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder
+from everstep.trainer.config.versions import untested_megatron
 from everstep.trainer.megatron_loop.adapter import features, hooks
 from everstep.trainer.megatron_loop.adapter.facts import facts_of
 from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
@@ -97,6 +98,8 @@ class _Confirmation:
         if self._has_flags or (self._comparison.resumes and not self._unedited.values):
             return
         self._has_flags = True
+        if self._start.is_guessed and (notice := untested_megatron()):
+            print(f"everstep: {notice}")
         try:
             why_no_hooks = features.why_no_hooks() if self._start.is_guessed else ""
             facts = self._comparison.settled(self._facts(args))
@@ -109,7 +112,7 @@ class _Confirmation:
         elif differences and self._comparison.is_second:
             self._lower_level(
                 f"the script's flags change from one start to the next ({differences}); let it "
-                "choose the same ones each time"
+                "choose the same ones each time, and start it with another argument or --run-dir"
             )
         elif differences:
             self._relaunch(Relaunch(f"its ranks have found that {differences}", json.dumps(facts)))

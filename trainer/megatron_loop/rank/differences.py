@@ -8,11 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import PurePath
+from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.trainer.config.checkpoint_flags import SAVE, TRAINS_NOTHING, load_flags
-from everstep.trainer.config.facts import Sections
+from everstep.trainer.config.facts import Sections, facts_in
 from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS
@@ -52,16 +53,30 @@ class Comparison:
         load = dict(facts["megatron"].get("load", {}))
         real = checkpoint.get("location")
         hinted = self.hint.checkpoint.location
-        is_fixed = self.resumes or self.is_second
-        if real and self.hint.checkpoint.is_on and (is_fixed or _is_renamed(hinted, real)):
+        if real and self.hint.checkpoint.is_on and self._keeps_save(real, facts):
             checkpoint["location"] = hinted
             for name in load.keys() & {"folder", "non_persistent"}:
-                if PurePath(load[name]).is_relative_to(real):
+                if Path(load[name]).is_relative_to(real):
                     load[name] = hinted + load[name].removeprefix(real)
         if self.resumes and not self._is_unread:
             # The read has seen what the script makes of these flags when no plan edits them.
             load = value_of(self.hint, "megatron.load")
-        return facts | {"checkpoint": checkpoint, "megatron": facts["megatron"] | {"load": load}}
+        facts = facts | {"checkpoint": checkpoint, "megatron": facts["megatron"] | {"load": load}}
+        if not self.is_full_size:
+            facts["train"] = facts_in(self.hint.model_dump(mode="json"))["train"]
+            facts["megatron"]["cuda_graphs"] = value_of(self.hint, "megatron.cuda_graphs")
+        return facts
+
+    def _keeps_save(self, real: str, facts: Sections) -> bool:
+        """Return whether the job keeps its --save, because the script names a new one each time."""
+        if self.is_second or (self.resumes and not self._is_unread):
+            return True
+        values = (word.rpartition("=")[2] for word in self.hint.script.arguments)
+        is_given = any(Path(value).absolute() == Path(real) for value in values)
+        is_misread = not self.resumes and any(self._of_sizes(facts))
+        if is_given or is_misread or not _is_renamed(self.hint.checkpoint.location, real):
+            return False
+        return not Path(real, TRACKER).exists()
 
     def differences(self, facts: Sections, in_load: int | None) -> list[str]:
         """Describe where `settled` facts contradict the hint. --load has iteration `in_load`."""
@@ -77,7 +92,9 @@ class Comparison:
 
     def _of_sizes(self, facts: Sections) -> Iterator[str]:
         for name in FROM_FLAGS if self.is_full_size else _LAYOUT:
-            if _WITH_OWN_RULES.fullmatch(name):
+            # Megatron saves at its own interval, so that is not worth a level.
+            is_harmless = self.is_second and name == "checkpoint.every_steps"
+            if is_harmless or _WITH_OWN_RULES.fullmatch(name):
                 continue
             section, setting = name.split(".")
             default = type(getattr(self.hint, section)).model_fields[setting].default
@@ -132,7 +149,7 @@ class Comparison:
 
 def _is_renamed(hinted: str, real: str) -> bool:
     """Return whether two paths differ as those with a timestamp, a counter or a random id do."""
-    names = set(PurePath(hinted).parts) ^ set(PurePath(real).parts)
+    names = set(Path(hinted).parts) ^ set(Path(real).parts)
     return not real.startswith(hinted) and all(re.search(r"\d", name) for name in names)
 
 

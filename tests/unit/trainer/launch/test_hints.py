@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from everstep.elastic.allocation.node_membership import NodeInfo, with_read_problems
 from everstep.elastic.launch.joining import next_launch, started_file, stored_relaunch
 from everstep.elastic.protocol.keys import encode, file_key, stop_key
 from everstep.elastic.protocol.messages import Relaunch, Stop
+from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.facts import (
     facts_in,
@@ -20,6 +22,8 @@ from everstep.trainer.config.facts import (
 from everstep.trainer.config.file import load, merged
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.updated import with_settings
+from everstep.trainer.inspection import update
+from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
 from everstep.trainer.launch.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.launch.process_role import Existing, Role
@@ -40,6 +44,7 @@ FACTS = {
     "checkpoint": {"location": "/save", "every_steps": 10},
 }
 TP4 = {"parallel": {"tensor": 4, "replicas": 2}}
+RAMP = {"train": {"batch_ramp": [{"samples": 4, "steps": 10}]}}
 RELEASED = [
     path
     for path in sorted(Path(__file__).parents[3].glob("released/**/config.yaml"))
@@ -70,7 +75,8 @@ def differences(hinted, real, in_load=None, **plan):
     [
         ({}, {}, {}),
         (saves("/runs/0601/ckpt"), saves("/runs/0602/ckpt"), {}),
-        (saves("/runs/red"), saves("/runs/blue"), {"resumes": True, "is_guessed": True}),
+        (saves("/runs/red"), saves("/runs/blue"), {"resumes": True}),
+        (RAMP, RAMP, {}),
         ({}, loads(folder="/save"), {}),
         (loads(folder="/save"), {}, {}),
         (loads(folder="/save"), loads(folder="/save", step=4), {"iteration": 4, "in_load": 4}),
@@ -89,6 +95,8 @@ def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
     [
         ({}, TP4, {"is_full_size": False}, "parallel.tensor is 4 instead of 2"),
         (saves("/red"), saves("/blue"), {}, "--save is /blue instead of /red"),
+        (saves("/red"), saves("/blue"), {"resumes": True, "is_guessed": True}, "--save is /blue"),
+        (saves("/tp2"), saves("/tp4") | TP4, {}, "--save is /tp4"),
         (saves("/gpt3"), saves("/gpt3/0601"), {}, "--save is /gpt3/0601 instead of /gpt3"),
         (loads(folder="/a"), loads(folder="/a"), {"in_load": 4}, "checkpoint of iteration 4"),
         ({}, loads(step=4), {"resumes": True, "is_guessed": True}, "--ckpt-step is 4"),
@@ -97,7 +105,7 @@ def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
     ],
 )
 def test_a_wrong_hint_is_named_and_its_correction_is_confirmed(hinted, real, plan, says):
-    assert says in differences(hinted, real, **plan)[0]
+    assert says in str(differences(hinted, real, **plan))
     again = relaunched(config_of(hinted), Relaunch("", json.dumps(merged(FACTS, real))))
     assert differences(facts_in(all_settings(again)), real, **plan) == []
 
@@ -144,3 +152,21 @@ def test_the_store_keeps_a_request_for_one_launch_of_the_same_file(file):
         assert await stored_relaunch(store, "job") is None
 
     asyncio.run(check())
+
+
+def test_a_node_is_blamed_for_its_guess_only_if_that_differs_from_anothers_read():
+    read = NodeInfo(0, "a", "", settings="right")
+    guesses = [NodeInfo(1, "b", "", settings=it, is_unread=True) for it in ("right", "wrong")]
+    assert [bool(it.problem) for it in with_read_problems([read, *guesses])] == [False, False, True]
+    assert with_read_problems(guesses) == guesses
+
+
+def test_an_update_keeps_what_the_ranks_have_corrected(job, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(update, "read_flags", job.flags)
+    real = merged(job.settings, TP4 | {"train": {"steps": 7}})
+    running = relaunched(job.config(), Relaunch("", json.dumps(real)))
+    open_script(job.script)
+    request = UpdateRequested(id="1", arguments=("--lr", "1"))
+    checked = update.check_update(running, CheckUpdate(request=request, member=None, current=None))
+    assert checked.update, checked.problem
+    assert json.loads(checked.update.settings) == {"script.arguments": ["--lr", "1"]}
