@@ -117,7 +117,7 @@ class Saves:
         def look() -> None:
             self.own_file = own_file(checkpoint.location, self.newest + 1) or self.own_file
 
-        if self._assignment.rank == 0 and checkpoint.is_on:
+        if self._assignment.rank == 0 and checkpoint.is_on and self.own_file is None:
             self._watch.interruption.wait(in_background(look, "listing"), seconds=LISTING_SECONDS)
 
     def has_failed(self, step: int) -> bool:

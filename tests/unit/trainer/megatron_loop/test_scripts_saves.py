@@ -13,7 +13,8 @@ from everstep.trainer.megatron_loop.state.own_files import own_file
 
 STOCK = """.metadata __0_0.distcp common.pt metadata.json run_config.yaml train_state.pt
 tokenizer/vocab.json hf/config.json mp_rank_00/model_optim_rng.pt mp_rank_00/distrib_optim.pt
-../latest_checkpointed_iteration.txt ../latest_train_state.pt ../progress.txt"""
+../latest_checkpointed_iteration.txt ../latest_train_state.pt ../progress.txt
+../dataloader/iter_0000005/mp_rank_00/train_dataloader_dprank000.pt"""
 
 
 @pytest.fixture
@@ -29,7 +30,17 @@ def write(tmp_path):
     return write
 
 
-@pytest.mark.parametrize("name", ["phase", "mp_rank_00/ema.pt", "../ema.pt", "../blend_005.json"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "phase",
+        "mp_rank_00/ema.pt",
+        "../ema.bin",
+        "../ema/iter_5.pt",
+        "../ema_5/w.pt",
+        "../blend_005.json",
+    ],
+)
 def test_a_file_of_the_script_is_found_after_a_save_and_at_a_start(tmp_path, write, name):
     path = write(name)
     assert own_file(tmp_path, 5) == own_file(tmp_path, 0) == path
@@ -37,7 +48,7 @@ def test_a_file_of_the_script_is_found_after_a_save_and_at_a_start(tmp_path, wri
 
 def test_markers_logs_and_files_of_other_programs_are_not_state(tmp_path, write):
     write("published", "")
-    for name in "DONE", "upload.log", "../config.json", "../tensorboard/events":
+    for name in "DONE", "upload.log", "args.json", "../config.json", "../tensorboard/events":
         write(name)
     os.utime(write("../base.pt"), (0, 0))
     assert own_file(tmp_path, 5) is None

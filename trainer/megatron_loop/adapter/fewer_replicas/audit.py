@@ -64,6 +64,8 @@ class Audit:
     """
 
     counts_batches: bool
+    has_sampler: bool = True
+    """Whether the batches must come from a `DealtSampler`."""
     has_run: bool = False
     must_read: bool = False
     """Whether this rank needs data. Others may get theirs from it, or need none."""
@@ -123,7 +125,7 @@ class Audit:
             )
 
     def _other_samples(self) -> Iterator[str]:
-        if self.must_read and not self.dealt:
+        if self.has_sampler and self.batches and not self.dealt:
             yield (
                 "the training data bypassed the sampler that divides the batch; let Megatron's "
                 "build_train_valid_test_data_loaders build its loader"

@@ -75,8 +75,8 @@ class _Step:
 class Padding:
     """The hooks that add dummy microbatches to a step. They do nothing outside steps.
 
-    For `counts_batches`, see `Audit`. If `first_rank_reads`, rank 0 always reads within the
-    schedule, and from a `DealtSampler`.
+    For `counts_batches` and `has_sampler`, see `Audit`. If `first_rank_reads`, rank 0 always reads
+    within the schedule.
     """
 
     def __init__(
@@ -84,9 +84,10 @@ class Padding:
         replicas: Callable[[], Replicas],
         *,
         counts_batches: bool = True,
+        has_sampler: bool = True,
         first_rank_reads: bool = False,
     ) -> None:
-        self._replicas, self._audit = replicas, audit.Audit(counts_batches)
+        self._replicas, self._audit = replicas, audit.Audit(counts_batches, has_sampler)
         hooks.replace(audit, "current", self._audit)
         self._first_rank_reads = first_rank_reads
         self._has_graph = False

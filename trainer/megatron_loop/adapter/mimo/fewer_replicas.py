@@ -45,7 +45,8 @@ def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[],
     sizes = ModuleSizes(tuple(module.replicas for module in now.values()))
     # An encoder may run several batches for one microbatch of the language model.
     is_language = int(os.environ["RANK"]) in now[rank.language].ranks
-    hooks.attach(grids, rank, full, sizes, Padding(rank.replicas, counts_batches=is_language))
+    padding = Padding(rank.replicas, counts_batches=is_language, has_sampler=False)
+    hooks.attach(grids, rank, full, sizes, padding)
     return rank.replicas
 
 
