@@ -52,7 +52,8 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     is_refusal: bool = False
     """Whether the rank would train wrongly, so that no restart can help."""
     bug_in: str | None = None
-    """As in `ScriptRaised`."""
+    why_hooks: str = ""
+    """These two are as in `ScriptRaised`."""
 
     @property
     def is_bug(self) -> bool:

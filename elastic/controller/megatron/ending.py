@@ -23,9 +23,12 @@ from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.ending import FINAL_OUTCOMES, end
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.policy.plain_command import why_hooks_are_needed
+from everstep.elastic.controller.megatron.policy.plain_command import (
+    REPORT_BUG,
+    reason_to_halt,
+    why_hooks_are_needed,
+)
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
-from everstep.elastic.controller.megatron.policy.table import REPORT_BUG
 from everstep.elastic.controller.megatron.snapshot_requests import SnapshotRequests
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.planner import State
@@ -34,10 +37,6 @@ from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
 from everstep.health.formatting import duration
 
-AFTER_BUG = (
-    f"{REPORT_BUG}, and start the job again with another version of everstep or Megatron, or with "
-    "--set megatron.protection=restarts and flags that load the newest checkpoint"
-)
 WRITING_FRACTION = 0.25
 """The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
 snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
@@ -283,7 +282,7 @@ class MegatronEnding:
             why = why_hooks_are_needed(job, self._states.committed, self._world_size)
             if not why:
                 return self.relaunch(Relaunch(f"{reason}; {REPORT_BUG}"))
-            reason += f"; the job cannot continue without hooks, because {why}; {AFTER_BUG}"
+            reason = reason_to_halt(reason, why)
         if self._states.is_saved(state):
             outcome = outcome if outcome in FINAL_OUTCOMES else "saved"
         elif problem:

@@ -285,6 +285,8 @@ class ScriptRaised(msgspec.Struct, frozen=True, tag="ScriptRaised", array_like=T
     bug_in: str | None = None
     """Set if everstep's own code has raised: the `Subject` or the name of the feature that a job
     can do without, or else ""."""
+    why_hooks: str = ""
+    """With `bug_in`, what the rank knows that the script would get wrong without hooks."""
 
 
 class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", array_like=True):

@@ -1,17 +1,29 @@
 """A job whose hooks have a bug trains to its end without that feature, or without hooks."""
 
 import re
-import shutil
 from functools import partial
 from pkgutil import resolve_name
 
 import pytest
 
-from tests.gpu.megatron_loop.jobs import TINY, check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
+from tests.gpu.stock_megatron.oracle import FOCAL
 
 pytestmark = pytest.mark.chaos
-FLAGS = *TINY, "--train-iters 9"
+FLAGS = SMALL, LOCAL_LAYERS, "--num-layers 1 --global-batch-size 4 --eval-iters 0 --train-iters 9"
 SAVES = "--save saved --load saved --save-interval 3"
+SCRIPT = f"""
+import pathlib, runpy
+import megatron.training
+from megatron.core import safe_globals
+from megatron.core.datasets import utils
+
+# With these two changes, Megatron's wheel also runs and resumes without hooks.
+utils.compile_helpers = lambda: None
+safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {{(pathlib.PosixPath.__module__, "PosixPath")}}
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
 
 
 def plant(owner, method, first_step):
@@ -43,12 +55,11 @@ def test_a_job_continues_without_the_features_that_have_bugs(stock, tmp_path):
     assert "everstep itself failed" in job.run.output and "batches/recorder.py" in job.run.output
 
 
-def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp_path, monkeypatch):
-    # Without hooks, Megatron runs `make`, although its wheel has no Makefile.
-    (tmp_path / "make").symlink_to(shutil.which("true"))
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
     bug = partial(plant, "rank.steps:Steps", "step_logged", 6)
-    job = run_job(tmp_path, *FLAGS, SAVES, gpus=1, patches=[bug])
+    job = run_job(tmp_path / "job", *FLAGS, SAVES, gpus=1, patches=[bug], script=script)
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert job.entries("checkpoint")[-1]["step"] == job.run.steps[-1]["step"] > 2
     assert "without hooks, because everstep's code for following" in job.run.output

@@ -51,15 +51,15 @@ def in_order() -> tuple[Feature, ...]:
     """Return the features for this process's library. Each one's hooks wrap those before it."""
     if isinstance(library.current(), BridgeMimo):
         layouts, loop = [MIMO], [bridge.BRIDGE, bridge.BRIDGE_MIMO]
-        same_inputs = inputs.BRIDGE_SAME_INPUTS
+        same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
     elif isinstance(library.current(), Bridge):
         layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]
         loop = [bridge.BRIDGE, bridge.BRIDGE_EXPORT]
-        same_inputs = inputs.BRIDGE_SAME_INPUTS
+        same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
     else:
         layouts = [FEWER_REPLICAS, MIMO, MIMO_FEWER_REPLICAS, MEGATRON_LM_GUESTS]
         loop = [steps.MEGATRON_LM]
-        same_inputs = inputs.SAME_INPUTS
+        same_inputs = inputs.SAME_INPUTS, inputs.LOADING_FLAGS
     return (
         *steps.WORKAROUNDS,
         MISSING_KERNELS,
@@ -89,7 +89,7 @@ def in_order() -> tuple[Feature, ...]:
         steps.STRAGGLER_DETECTION,
         steps.SCHEDULE_ARGUMENT,
         # This sees the script's flags before any other hook has adapted them to the plan.
-        same_inputs,
+        *same_inputs,
         inputs.PLANNED_WORLD,
         # This reports the config container before a plan edits it.
         BRIDGE_FINAL_FLAGS if isinstance(library.current(), Bridge) else FINAL_FLAGS,

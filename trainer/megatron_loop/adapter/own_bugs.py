@@ -78,7 +78,8 @@ def bug_in(error: BaseException) -> Bug | None:
     if device_error(error) or classify(error)[0] is not ErrorCause.SCRIPT:
         return None
     for link in chain_of(error, with_handled=False):
-        is_of_machine = cause_of_crash(describe(link)) is not ErrorCause.SCRIPT
+        text = describe(link)
+        is_of_machine = cause_of_crash(text) is not ErrorCause.SCRIPT or "start new thread" in text
         is_expected = isinstance(link, OSError | StopIteration) or not isinstance(link, Exception)
         places = _places_of(link)
         blamed = _from_culprit(places)

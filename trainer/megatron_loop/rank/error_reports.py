@@ -20,6 +20,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.snapshots.client import SnapshotLost
 from everstep.health.error_causes import ErrorCause
+from everstep.trainer.megatron_loop.adapter import corrections
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base import sigterm
@@ -92,7 +93,14 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
         return ConnectionLost(generation, member, text, cause)
     if bug := bug_in(error):
         return ScriptRaised(
-            generation, member, step, bug.summary, bug.traceback, cause, bug_in=bug.feature
+            generation,
+            member,
+            step,
+            bug.summary,
+            bug.traceback,
+            cause,
+            bug_in=bug.feature,
+            why_hooks=corrections.why_needed(step),
         )
     lines = traceback.format_list(users_frames(error)[-MOST_FRAMES:])
     shown = "".join(["Traceback (most recent call last):\n", *lines, text])

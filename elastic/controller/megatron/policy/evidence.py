@@ -150,7 +150,8 @@ class Evidence:
             is_late = self._is_stopping or rules_of(job.shape).only_restarts
             devices = (member.device,) if raised.bug_in is None else ()
             error = Error(kind, raised.error, now, member, devices, raised.step, is_late)
-            self.add(replace(error, is_refusal=cause is ErrorCause.REFUSAL, bug_in=raised.bug_in))
+            error = replace(error, bug_in=raised.bug_in, why_hooks=raised.why_hooks)
+            self.add(replace(error, is_refusal=cause is ErrorCause.REFUSAL))
         key = raised.step, without_numbers(raised.error)
         if key in self._journaled:
             return []

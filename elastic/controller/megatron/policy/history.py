@@ -59,6 +59,7 @@ class Circumstances:
     """The nodes of that plan which the test has named."""
     loads_snapshot: bool
     """Whether that plan began from a snapshot."""
+    has_checkpoint: bool
     bug_after: int | None
     """The last committed step at the previous error of everstep's own code, if any."""
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from everstep.elastic.controller.job import Job
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+
+REPORT_BUG: Final = "report that bug to everstep's developers"
 
 
 def why_hooks_are_needed(job: Job, committed: int, world_size: int) -> str:
@@ -25,3 +29,12 @@ def why_hooks_are_needed(job: Job, committed: int, world_size: int) -> str:
     if not (rules.why_no_plain_resume or job.saves.holds(committed - 1)):
         return f"iteration {committed + 1} has no checkpoint"
     return rules.why_no_plain_resume
+
+
+def reason_to_halt(bug: str, why_hooks: str) -> str:
+    """Say that a job can train neither with its hooks nor without them, and what to do."""
+    return (
+        f"{bug}; the job cannot continue without hooks, because {why_hooks}; {REPORT_BUG}, and "
+        "start the job again with another version of everstep or Megatron, or with "
+        "--set megatron.protection=restarts and flags that load the newest checkpoint"
+    )

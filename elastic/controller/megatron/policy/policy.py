@@ -250,6 +250,7 @@ class FailurePolicy:
             is_network_down=verdict.outcome is Outcome.OUTAGE,
             bad_nodes=network.nodes_of(job.plan).intersection(verdict.bad_nodes),
             loads_snapshot=bool(job.plan.snapshots and job.plan.snapshots.restore),
+            has_checkpoint=job.saves.newest is not None,
             bug_after=self.record.bug_after,
         )
 

@@ -25,6 +25,7 @@ from everstep.elastic.controller.megatron.policy.network import (
     next_trial,
     usual_gap,
 )
+from everstep.elastic.controller.megatron.policy.plain_command import REPORT_BUG, reason_to_halt
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
@@ -43,7 +44,6 @@ TRIAL_GAPS: Final = 4
 FRESH_LOOK: Final = 4
 """While a job waits, every so many attempts it looks for a suspect in the last ones alone. A file
 server that comes back may leave one node with a stale mount."""
-REPORT_BUG: Final = "report that bug to everstep's developers"
 _LEVELS: Final = (Subject.REDUCED_TP, Subject.FEWER_REPLICAS, Subject.SNAPSHOTS)
 
 
@@ -177,9 +177,11 @@ def _avoid_bug(case: Case) -> Decision | None:
     banned = {ban.feature for ban in case.bans.active}
     feature = next((it for it in _ways_around_bug(case) if it and it not in banned), "")
     is_again = job.bug_after is not None and latest.committed <= job.bug_after + MEMORY_STEPS
-    if feature in ("", LOADING_SNAPSHOTS, *_LEVELS) and not (is_again or job.is_at_start_of_run):
-        # A rare race is not worth a level.
+    if not (is_again or job.is_at_start_of_run):
+        # A rare race is not worth a feature.
         return Decision()
+    if not feature and latest.error.why_hooks:
+        return Decision(Response.HALT, reason_to_halt(latest.error.text, latest.error.why_hooks))
     if not feature:
         return Decision(Response.HALT, latest.error.text, drops_hooks=True)
     ban = Ban(
@@ -206,7 +208,9 @@ def _ways_around_bug(case: Case) -> Iterator[str | None]:
     if latest.missing_gpus:
         yield Subject.FEWER_REPLICAS.value
     if is_in_load:
-        yield from (feature, LOADING_SNAPSHOTS)
+        yield feature
+    if is_in_load and case.job.has_checkpoint:
+        yield LOADING_SNAPSHOTS
 
 
 def _leave_bad_nodes(case: Case) -> Decision | None:

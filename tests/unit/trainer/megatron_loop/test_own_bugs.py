@@ -102,6 +102,7 @@ def test_the_scripts_errors_and_refusals_are_no_bugs(bug_of, body, script):
         RuntimeError("[gloo/transport/tcp/pair.cc] Connection closed by peer"),
         torch.distributed.DistStoreError("wait timeout"),
         MemoryError(),
+        RuntimeError("can't start new thread"),
     ],
 )
 def test_an_error_of_the_machine_in_a_hook_is_no_bug(bug_of, error):

@@ -33,8 +33,6 @@ SAME_INPUTS: Final = Feature(
             "setup_model_and_optimizer": SameInputs.set_up,
             **_OF_BOTH_LOOPS,
         },
-        InitialWeights: {VALIDATE: InitialWeights.validate},
-        UneditedFlags: {VALIDATE: UneditedFlags.validate},
         NewOptimizers: {"torch.optim:Optimizer.__init__": NewOptimizers.build},
     },
 )
@@ -44,6 +42,20 @@ BRIDGE_SAME_INPUTS: Final = Feature(
     _WITHOUT,
     hooks={
         SameInputs: {bridge_config.VALIDATE: SameInputs.validate_bridge, **_OF_BOTH_LOOPS},
+    },
+)
+
+LOADING_FLAGS: Final = Feature(
+    "keeping the loading flags",
+    hooks={
+        InitialWeights: {VALIDATE: InitialWeights.validate},
+        UneditedFlags: {VALIDATE: UneditedFlags.validate},
+    },
+)
+
+BRIDGE_LOADING_FLAGS: Final = Feature(
+    "keeping the loading flags",
+    hooks={
         InitialWeights: {bridge_config.VALIDATE: InitialWeights.validate_bridge},
         UneditedFlags: {bridge_config.VALIDATE: UneditedFlags.validate_bridge},
     },

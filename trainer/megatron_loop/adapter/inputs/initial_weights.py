@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.megatron_loop.adapter import corrections
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -36,6 +37,7 @@ class InitialWeights:
         base = read.folder if has_own_folder else read.pretrained
         if not base or not is_same_folder(flags.load, save) or flags.pretrained_checkpoint:
             return
+        corrections.made.add(corrections.NO_BASE_MODEL)
         flags.load, flags.pretrained_checkpoint = read.folder, read.pretrained
         flags.finetune, flags.ckpt_step = read.finetune, read.step
         for option in read.resets:

@@ -29,11 +29,11 @@ def training(request):
     return start
 
 
-def bug(stage, feature="", step=5, times=1):
+def bug(stage, feature="", step=5, times=1, **more):
     for _ in range(times):
         member = stage.ranks[0]
         fields = stage.plan.generation, member, step, BUG, "Traceback", ErrorCause.SCRIPT
-        stage.report(member.device.node, ScriptRaised(*fields, bug_in=feature))
+        stage.report(member.device.node, ScriptRaised(*fields, bug_in=feature, **more))
         stage.answer()
 
 
@@ -58,10 +58,10 @@ def check_halt(stage, why):
     assert BUG in finish.reason and why in finish.reason and "protection=restarts" in finish.reason
 
 
-def test_features_are_dropped_at_once_and_cost_no_gpu_and_no_restart(training):
+def test_dropped_features_cost_no_gpu_and_no_restart(training):
     stage = training()
     features = [f"feature {number}" for number in range(12)]
-    for feature in features:
+    for feature in features[0], *features:
         bug(stage, feature)
     assert list(stage.plan.snapshots.without) == features and level(stage) == "reduced_tp"
     assert record(stage).recoveries == 0 and not record(stage).attempts
@@ -181,3 +181,17 @@ def test_a_job_that_is_stopped_meanwhile_is_not_launched_again():
     stage.handle(StopRequested("a user asked", save=True, by_user=True))
     save(stage)
     assert stage.finish.relaunch is None
+
+
+def test_a_script_whose_flags_the_hooks_have_corrected_keeps_them_and_halts(training):
+    stage = training()
+    bug(stage, times=2, why_hooks="its --save changes")
+    save(stage)
+    check_halt(stage, "its --save changes")
+
+
+def test_a_snapshot_that_cannot_be_loaded_is_kept_if_the_run_has_no_checkpoint(training):
+    stage = training()
+    bug(stage, "snapshots", times=4)
+    stage.write_snapshot()
+    check_halt(stage, "iteration 5 has no checkpoint")
