@@ -122,8 +122,19 @@ def _parts(config: Any) -> list[Part]:
     data = getattr(config, "data", None)
     sections = [getattr(config, name, None) for name in _MEGATRON_LM_SECTIONS]
     sections += [getattr(data, "dataloader", None), getattr(model, "transformer", None)]
-    if getattr(sections[-1], "num_query_groups", None):
-        sections.append(SimpleNamespace(group_query_attention=True))
+    offline = getattr(config, "offline_distillation", None)
+    kinds = {kind.__name__ for kind in getattr(getattr(data, "dataset_type", None), "__mro__", ())}
+    is_varlen = bool(kinds & {"VarlenDataset", "MockVarlenDataset"})
+    # The container has no field for these flags, but shows whether they are on.
+    implied = {
+        "group_query_attention": getattr(sections[-1], "num_query_groups", None),
+        "export_kd_teacher_load": getattr(config, "distillation", None),
+        "logits_save_directory": getattr(offline, "teacher_save", None),
+        "logits_load_directory": getattr(offline, "student_load", None),
+        "use_varlen_dataset": is_varlen,
+        "sft": "SFTDataset" in kinds and not is_varlen,
+    }
+    sections.append(SimpleNamespace(**{flag: True for flag, is_on in implied.items() if is_on}))
     dataset = getattr(data, "dataset", None)
     return [
         (dataset, _names(dataset).keys() & {"sequence_length"}),

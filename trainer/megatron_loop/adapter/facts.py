@@ -62,6 +62,11 @@ def facts_of(
     renamed = {"hybrid_layer_pattern": getattr(args, "hybrid_override_pattern", None)}
     args = Namespace(**dict.fromkeys(_NEWER_FLAGS) | renamed | vars(args))
     args = of_language_model(args, grids)
+    if args.global_batch_size is None:
+        # A container gets this default only within `pretrain`.
+        replica = args.tensor_model_parallel_size * args.pipeline_model_parallel_size
+        replicas = args.world_size // (replica * args.context_parallel_size)
+        args.global_batch_size = args.micro_batch_size * replicas
     notes = arguments.remove_conflicts(args)
     train = _train(args, notes)
     tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
@@ -193,11 +198,14 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
     context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
+    expert_tensor = args.expert_tensor_parallel_size or args.tensor_model_parallel_size
+    expert_sizes = [args.expert_model_parallel_size, expert_tensor]
     lacking = features.why_not_fewer(has_experts=bool(args.num_experts))
     unreadable = features.why_no_snapshots(has_fsdp=args.use_megatron_fsdp)
     found = {
         "bridge": getattr(args, "bridge", None),
         "context": context,
+        "expert_sizes": expert_sizes if args.num_experts else None,
         "replicas_together": ranks_together(args) // args.tensor_model_parallel_size,
         "adjacent_replicas": context if args.use_tp_pp_dp_mapping else None,
         **neighbor_settings(args, os.environ),

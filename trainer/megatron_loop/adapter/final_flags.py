@@ -11,9 +11,12 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.container import View
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
-from everstep.trainer.megatron_loop.adapter.library import parsed_flags
+from everstep.trainer.megatron_loop.adapter.library import Library, parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import FINDING_GRIDS
+from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import sizes_of
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import flags_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 
 
@@ -74,6 +77,12 @@ def _copy_of(args: Namespace) -> Namespace:
     from megatron.core import package_info
 
     flags = dict(vars(args))
+    if isinstance(args, View):
+        parsed = Namespace(**flags | vars(Library().parsed_arguments()))
+        if flags_of(sizes_of(parsed)) != flags_of(sizes_of(args)):
+            flags["why_no_guests"] = (
+                "the script sets sizes in its config container; pass them as flags"
+            )
     version = package_info.MAJOR, package_info.MINOR
     if version >= (0, 20) and flags.get("freeze_all_layers"):
         # Megatron then loads only the weights.

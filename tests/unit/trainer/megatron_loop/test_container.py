@@ -34,6 +34,13 @@ def test_the_container_overrules_args_and_supplies_what_they_lack(config):
     assert "load" in view and not hasattr(view, "save")
 
 
+def test_a_section_or_a_kind_of_data_set_implies_its_flag(config):
+    config.distillation = object()
+    config.data = SimpleNamespace(dataset_type=type("SFTDataset", (), {}))
+    view = View(Namespace(sft=False, use_varlen_dataset=False), config)
+    assert view.export_kd_teacher_load and view.sft and not view.use_varlen_dataset
+
+
 def test_an_assignment_reaches_args_and_every_section(config):
     args = Namespace(no_load_optim=True)
     view = View(args, config)

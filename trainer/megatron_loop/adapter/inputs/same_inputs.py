@@ -60,6 +60,18 @@ class SameInputs:
         kept = [name for name in names if name not in self._other_paths]
         _assign(settings, self._baseline.keep("flags", kept))
 
+    def pretrain(self, call: Call) -> Any:
+        """Keep what the script sets in Megatron-LM's container. The rest follows from the flags."""
+        flags = library.parsed_flags(call)
+        if flags is not None and not self._has_begun:
+            parsed = literals(vars(library.current().parsed_arguments()))
+            values = literals({name: getattr(flags, name) for name in parsed})
+            own = {name: it for name, it in values.items() if it != parsed[name]}
+            names = self._baseline.compare("container", own)
+            kept = [name for name in names if not is_path(name, own[name])]
+            _assign(flags, self._baseline.keep("container", kept))
+        return call()
+
     def set_up(self, call: Call) -> Any:
         """Check what the script has set after validation. Megatron has copied that by now."""
         if self._baseline.decides and not self._has_model:
