@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.adapter import corrections, hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps import arguments
@@ -39,6 +39,8 @@ class Folders(NamedTuple):
     def keep_in(self, settings: Any) -> None:
         """Set the attributes `save` and `load` of Megatron's flags or checkpoint config."""
         if self.save is not None:
+            if not is_same_folder(settings.save, self.save):
+                corrections.made.add(corrections.OTHER_SAVE)
             for name in ["save", "load"] if self.is_loaded and settings.load else ["save"]:
                 if not is_same_folder(getattr(settings, name), self.save):
                     setattr(settings, name, self.save)
