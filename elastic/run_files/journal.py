@@ -32,6 +32,7 @@ from msgspec.structs import replace
 from everstep.elastic.checkpoint.retries import StorageUnreadable, is_transient
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.journal_entries import fault_entries
+from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.checkpoints import CheckpointRefusedEntry
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -323,7 +324,9 @@ class Recorder:
                 self._finish = Finish(entry.outcome, entry.reason)
             case RestartEntry():
                 self._finish = None
-                self.has_plan, self._is_restarted = False, True
+                self.has_plan = False
+                # Without hooks, a plan names step 0 wherever the command resumes.
+                self._is_restarted = has_hooks(entry)
                 for kind in OF_A_START:
                     journaled.forget(journaled.of(kind))
             case PlanEntry():
