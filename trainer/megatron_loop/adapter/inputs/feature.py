@@ -35,6 +35,7 @@ SAME_INPUTS: Final = Feature(
         },
         NewOptimizers: {"torch.optim:Optimizer.__init__": NewOptimizers.build},
     },
+    inner_hooks={SameInputs: {"pretrain": SameInputs.pretrain}},
 )
 
 BRIDGE_SAME_INPUTS: Final = Feature(
