@@ -183,7 +183,6 @@ def _run_node(launch: Launch, allocation: Allocation) -> int:
 
 
 def _run_here(launch: Launch) -> None:
-    from everstep.trainer.launch.loop_choice import default_run_dir
     from everstep.trainer.launch.script_job_file import job_file, job_notes, job_to_run
 
     with refusing(ValueError):
@@ -196,7 +195,7 @@ def _run_here(launch: Launch) -> None:
             return
         typer.echo(job_notes(job, launch), nl=False)
         config, faults = job_to_run(job, launch)
-        run_dir = launch.run_dir or default_run_dir(job.config)
+        run_dir = launch.run_dir or job.run_dir
         run_and_exit(config, faults, run_dir, follows_save=launch.run_dir is None)
 
 

@@ -47,7 +47,7 @@ from everstep.trainer.megatron_loop.adapter.mimo.reading import Grids
 from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns, find_gpu
-from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks
+from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks, ReadFailed
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
@@ -184,7 +184,7 @@ def _after_death(script: Script, code: int) -> Flags:
         f"the script ended with {how} when it was read without a GPU and other ranks; let it reach "
         "pretrain while TORCHELASTIC_RUN_ID is `read`"
     )
-    return without_hooks(script, why)
+    return msgspec.structs.replace(without_hooks(script, why), has_failed=True)
 
 
 def _after_error(
@@ -211,7 +211,7 @@ def _after_error(
             "WARNING: A restart loses all steps unless --save and --load name the same directory, "
             "or megatron.resume_arguments names a checkpoint."
         )
-    return msgspec.structs.replace(flags, own_save=save)
+    return msgspec.structs.replace(flags, own_save=save, has_failed=isinstance(error, ReadFailed))
 
 
 def _flags(

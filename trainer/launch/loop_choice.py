@@ -47,6 +47,13 @@ class ScriptJob(NamedTuple):
     """Whether the job has the loop that its run began on."""
 
     @property
+    def run_dir(self) -> Path | None:
+        """The default run directory. A job without hooks must not bypass a run in its --save."""
+        if self.flags and self.flags.own_save and loop_of_run(Path(self.flags.own_save, "run")):
+            return Path(self.flags.own_save, "run")
+        return default_run_dir(self.config)
+
+    @property
     def ignored_options(self) -> list[str]:
         """A sentence for each of torchrun's options that has no effect on the job's loop."""
         if self.config.on_megatron_loop or not self.config.health.max_restarts:
@@ -136,9 +143,8 @@ def chosen_job(command: Command) -> ScriptJob:
 
 def _kept_loop(command: Command, job: ScriptJob) -> tuple[str, str] | None:
     """Return the loop that the run must stay on and the reason, or None for a new run."""
-    run_dir, save = command.run_dir or default_run_dir(job.config), job.config.checkpoint.location
-    if job.flags and job.flags.own_save:
-        run_dir, save = command.run_dir or Path(job.flags.own_save, "run"), job.flags.own_save
+    run_dir = command.run_dir or job.run_dir
+    save = (job.flags.own_save if job.flags else None) or job.config.checkpoint.location
     if run_dir is not None and (begun := loop_of_run(run_dir)):
         return begun, f"the run in {run_dir} began on it"
     if has_everstep_checkpoints(save):

@@ -45,6 +45,8 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """A sentence for each switch or variable that the command lacks, and that the ranks get."""
     folders: tuple[str, ...] = ()
     """The directories that the script made, and that were discarded after the read."""
+    has_failed: bool = False
+    """Whether the script gets no hooks only because its read has failed."""
 
 
 def why_unread(script: Script, protection: str) -> str:

@@ -27,11 +27,10 @@ from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, w
 from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
+from everstep.trainer.script.command_line import last_values
 
 Read = Callable[[Script], Flags]
 _ONLY_PARSES: Final = Path(__file__).parents[2] / "inspection/command_line_alone.py"
-_WHILE_READ: Final = "while TORCHELASTIC_RUN_ID is `read`"
-"""How the remedy ends if a script gets no hooks only because its read has failed."""
 
 
 def hint_for_command(
@@ -45,7 +44,7 @@ def hint_for_command(
         why = earlier.get("megatron", {}).get("why_no_hooks")
         # The read of the run's first start may have failed by chance.
         return without_hooks(script, why) if why else flags
-    save = flags.own_save or given_save(script)
+    save = flags.own_save or given_save(script) or _save_of_bridge(script)
     run_dir = run_dir or (Path(save, "run") if save else None)
     guess = _guess(read, script, run_dir) if may_guess else None
     if guess is not None:
@@ -100,13 +99,21 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
         if code is not None and calls_own_loop(code):
             raise ModelRefused(str(error)) from None
         last_line = gist(str(error).strip().splitlines()[-1])
-        why = f"the script cannot be read ({last_line}); let it reach pretrain {_WHILE_READ}"
+        why = (
+            f"the script cannot be read ({last_line}); let it reach pretrain while "
+            "TORCHELASTIC_RUN_ID is `read`"
+        )
         return without_hooks(script, why), str(error).strip()
+
+
+def _save_of_bridge(script: Script) -> str:
+    given = last_values(script.arguments, "checkpoint.save")
+    return str(Path(given[0]).absolute()) if given else ""
 
 
 def _failure_in(flags: Flags) -> str:
     why: str = flags.settings["megatron"].get("why_no_hooks") or ""
-    return why.rpartition("; ")[0] if why.endswith(_WHILE_READ) else ""
+    return why.rpartition("; ")[0] if flags.has_failed else ""
 
 
 def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:

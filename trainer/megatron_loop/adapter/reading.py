@@ -47,7 +47,12 @@ from everstep.trainer.megatron_loop.adapter.own_bugs import bug_in
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns
 from everstep.trainer.megatron_loop.adapter.steps import arguments
 from everstep.trainer.megatron_loop.adapter.steps.feature import WORKAROUNDS
-from everstep.trainer.megatron_loop.adapter.tripwires import CALL_PRETRAIN, NoHooks, Tripwires
+from everstep.trainer.megatron_loop.adapter.tripwires import (
+    CALL_PRETRAIN,
+    NoHooks,
+    ReadFailed,
+    Tripwires,
+)
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import snapshot
@@ -144,7 +149,7 @@ def _outcome_after(
         return refusal
     if not (missed and frames):
         return refusal
-    return NoHooks(
+    return ReadFailed(
         f"the script cannot be read without {missed} ({type(error).__name__}: {gist(said)}, in "
         f"line {frames[-1].lineno} of {frames[-1].filename}); {CALL_PRETRAIN}, and leave that "
         "code out while TORCHELASTIC_RUN_ID is `read`"

@@ -28,6 +28,10 @@ class NoHooks(BaseException):
     """The outcome of a read, with the reason why everstep cannot follow the script's steps."""
 
 
+class ReadFailed(NoHooks):
+    """The script has missed something that its real ranks will have, so they may yet get hooks."""
+
+
 class Tripwires:
     """The calls that show that a script with these `arguments` trains in its own way."""
 
@@ -56,7 +60,7 @@ class Tripwires:
                     f"the script has waited {self._slept:.0f} s, perhaps for other ranks; do not "
                     "wait while TORCHELASTIC_RUN_ID is `read`"
                 )
-                self._end(NoHooks(why))
+                self._end(ReadFailed(why))
             self._slept += seconds
         self._plain_sleep(seconds)
 

@@ -222,6 +222,23 @@ def test_a_failed_read_takes_its_hint_from_the_job_file_or_the_run(machine):
     assert load_for(Use(trains=True), path, []).parallel == config.parallel
 
 
+def test_a_job_that_loses_its_hooks_finds_the_run_in_its_save(machine):
+    config = machine.launch().job().config
+    machine.why_no_hooks = "everstep has a bug"
+    assert machine.launch().job().run_dir is None
+    machine.has_run(machine.save / "run", config.model_dump(mode="json"))
+    assert machine.launch().job().run_dir == machine.save / "run"
+
+
+def test_a_failed_read_of_a_bridge_recipe_finds_the_run_by_its_override(machine):
+    launch = Launch(machine.script, (f"checkpoint.save={machine.save}",), 8)
+    config = launch.job().config
+    machine.has_run(machine.save / "run", config.model_dump(mode="json"))
+    machine.refusals["megatron"] = Inconclusive("the pool's files are missing")
+    snapshot.release()
+    assert launch.job().config == config
+
+
 def test_the_command_line_gives_no_hooks_to_a_job_that_was_set_up_without_any(machine, monkeypatch):
     def read(script):
         if script.path == str(machine.script):
