@@ -49,8 +49,8 @@ def more_is_saved(it):
 
 
 def fewer_gpus(it):
-    """**A job [continues without a lost GPU](fewer-replicas.md)**, on the same samples. Its
-    checkpoints then have fewer files."""
+    """**A job [continues without a lost GPU](fewer-replicas.md)**, on the same samples. Rounding
+    and dropout may then differ, and its checkpoints have fewer files."""
     if it.kind != "checkpoint" or not (it.is_loadable and isinstance(it.theirs, dict)):
         return False
     has_same_state = it.ours | {"shard names": ""} == it.theirs | {"shard names": ""}
