@@ -43,6 +43,8 @@ def more_is_saved(it):
         return it.is_later and is_next and not it.start.may_go_back
     if it.kind in ("tracker", "last iteration"):
         return is_at_a_stop and it.is_later
+    if (it.kind, it.name) == ("file", "loader"):
+        return is_at_a_stop and it.theirs is None
     if it.kind == "file":
         return is_at_a_stop and it.name == "table" and it.ours.startswith(it.theirs)
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None
@@ -50,7 +52,10 @@ def more_is_saved(it):
 
 def fewer_gpus(it):
     """**A job [continues without a lost GPU](fewer-replicas.md)**, on the same samples. Rounding
-    and dropout may then differ, and its checkpoints have fewer files."""
+    and dropout may then differ, its checkpoints have fewer files, and fewer ranks end it."""
+    if it.kind == "handler":
+        is_of_lost_rank = it.name.endswith(f" on rank {it.scenario.ranks - 1}")
+        return it.start.loses_a_gpu and is_of_lost_rank and it.ours is None
     if it.kind != "checkpoint" or not (it.is_loadable and isinstance(it.theirs, dict)):
         return False
     has_same_state = it.ours | {"shard names": ""} == it.theirs | {"shard names": ""}

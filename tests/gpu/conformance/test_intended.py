@@ -32,7 +32,9 @@ FAULTS = {
 def test_no_intended_difference_excuses_a_fault(fault):
     kind, name, theirs, ours = FAULTS[fault]
     for start in Start(), KILLED, SHRUNK, CANCELLED, HALF, Start(fails=True):
-        (found,) = differences(scenario(start), [{(kind, name): theirs}], [{(kind, name): ours}])
+        (found,) = differences(
+            scenario(start, ranks=2), [{(kind, name): theirs}], [{(kind, name): ours}]
+        )
         assert not found.reasons, start
 
 
