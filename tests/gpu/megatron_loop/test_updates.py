@@ -200,9 +200,10 @@ def test_code_that_builds_a_smaller_model_or_crashes_in_its_third_step(stock, tm
 """
 
     def user():
-        script.write_text(
-            text.replace(build, f"{build}    config.model.transformer.num_layers = 1\n")
-        )
+        # The read would refuse this at once, so only the ranks get to see it.
+        is_rank = "__import__('os').environ['TORCHELASTIC_RUN_ID'] != 'read'"
+        shrink = f"    if {is_rank}: config.model.transformer.num_layers = 1\n"
+        script.write_text(text.replace(build, build + shrink))
         smaller = update(tmp_path)
         script.write_text(text.replace(FORWARD, crash))
         return smaller, update(tmp_path, "-- --lr 0.5")

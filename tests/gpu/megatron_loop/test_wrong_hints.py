@@ -72,6 +72,22 @@ def test_a_second_difference_costs_a_new_run_its_hooks(tmp_path):
     assert "iteration 2/ 22" in " ".join(job.run.output.split())
 
 
+@pytest.mark.chaos
+def test_an_exec_that_a_failed_read_has_missed_costs_the_hooks(tmp_path):
+    (tmp_path / "prepare.py").write_text("""
+import os, sys
+assert os.environ["TORCHELASTIC_RUN_ID"] != "read"
+if "PREPARED" not in os.environ:
+    os.execve(sys.executable, [sys.executable, *sys.argv], os.environ | {"PREPARED": "1"})
+""")
+    script = misread(tmp_path, "")
+    script.write_text(f"import prepare\n{script.read_text()}")
+    job = run_job(tmp_path, *TINY, "--train-iters 3 --tokenizer-type NullTokenizer", script=script)
+    assert job.run.exit_code == 0, job.run.output
+    assert "executes another program" in job.entries("restart")[-1]["obstacles"]["hooks"]
+    assert "iteration 3/ 3" in " ".join(job.run.output.split())
+
+
 def run_together(job, lines):
     with ExitStack() as held:
         hosts = [

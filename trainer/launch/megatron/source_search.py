@@ -52,7 +52,7 @@ def calls_own_loop(code: Snapshot) -> bool:
 
 def runs_megatron_lm_itself(code: Snapshot) -> bool:
     """Return whether the script seems to use Megatron-LM in its own process, where hooks see it."""
-    return _mentions(code, _RUNS_MEGATRON_LM) and not _mentions(code, _EXECS)
+    return _mentions(code, _RUNS_MEGATRON_LM) and not _EXECS.search(code.files[code.entry])
 
 
 def _mentions(code: Snapshot, pattern: re.Pattern[bytes]) -> bool:

@@ -32,6 +32,7 @@ from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.megatron_loop.rank.differences import Comparison
 from everstep.trainer.script import snapshot
+from everstep.trainer.script.execs import on_exec
 
 _LOADING: Final = (
     *FLAGS[Treatment.SELECTS].split(),
@@ -88,6 +89,15 @@ class _Confirmation:
         hooks.attach(FinalFlags(self._confirm), self._grids, self._unedited)
         if self._start.is_guessed and not self._needs_hooks:
             hooks.attach(NewOptimizers(self._check_loop))
+            script = self._assignment.config.script.called
+            assert script is not None
+            on_exec(script, self._check_exec)
+
+    def _check_exec(self, _: object) -> None:
+        # Only a read can prepare the hooks for the new process.
+        if not self._has_flags:
+            why = "the script executes another program, and its read has failed; mend that failure"
+            self._relaunch(Relaunch(why))
 
     def _check_loop(self) -> None:
         if not self._has_flags:
@@ -129,8 +139,8 @@ class _Confirmation:
         vars(args).update(
             {name: it for name, it in self._unedited.values.items() if name in edited}
         )
-        if not self._comparison.is_full_size:
-            args.world_size = config.parallel.devices
+        # A script that ignores WORLD_SIZE is refused later, and must not shrink the job.
+        args.world_size = config.parallel.devices
         script = config.script.called
         assert script is not None
         facts = facts_of(

@@ -11,10 +11,10 @@ from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.messages import Origin, ScaleRequested, ScriptRaised, StopRequested
-from everstep.elastic.protocol.plan import Range
 from everstep.elastic.protocol.updates import Update
 from everstep.health.error_causes import ErrorCause
 from everstep.health.events import DeviceId
+from everstep.ntp.layout.ranges import Range
 
 BUG = "everstep's own code raised KeyError: 'loss'"
 
