@@ -67,6 +67,11 @@ def attempt_of(assignment: Assignment) -> Attempt:
     return Attempt(generation, first, str(options))
 
 
+def _numbers_in(event_file: Path) -> list[int]:
+    """Order a process's event files by time and counter, which as text would put 10 before 9."""
+    return [int(part) for part in event_file.name.split(".") if part.isdigit()]
+
+
 class Loggers:
     """This process's TensorBoard and W&B loggers. `folder` records what each iteration logged.
 
@@ -120,7 +125,8 @@ class Loggers:
             writer.flush()
             own = f"events.out.tfevents.*.{socket.gethostname()}.{os.getpid()}.*"
             # There is no local event file if the directory is a URL.
-            if record and (path := max(Path(writer.log_dir).absolute().glob(own), default=None)):
+            path = max(Path(writer.log_dir).absolute().glob(own), key=_numbers_in, default=None)
+            if record and path:
                 self._event_file, self._event_bytes = path, path.stat().st_size
                 around(writer.file_writer, "add_event", add_event)
                 record.note(event_file=str(path))
