@@ -32,7 +32,6 @@ from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.megatron_loop.rank.differences import Comparison
 from everstep.trainer.script import snapshot
-from everstep.trainer.script.execs import on_exec
 
 _LOADING: Final = (
     *FLAGS[Treatment.SELECTS].split(),
@@ -89,15 +88,6 @@ class _Confirmation:
         hooks.attach(FinalFlags(self._confirm), self._grids, self._unedited)
         if self._start.is_guessed and not self._needs_hooks:
             hooks.attach(NewOptimizers(self._check_loop))
-            script = self._assignment.config.script.called
-            assert script is not None
-            on_exec(script, self._check_exec)
-
-    def _check_exec(self, _: object) -> None:
-        # Only a read can prepare the hooks for the new process.
-        if not self._has_flags:
-            why = "the script executes another program, and its read has failed; mend that failure"
-            self._relaunch(Relaunch(why))
 
     def _check_loop(self) -> None:
         if not self._has_flags:

@@ -31,6 +31,7 @@ from everstep.elastic.protocol.messages import (
     HandlesSigterm,
     Left,
     Quiesce,
+    Relaunch,
     SaveRequested,
     ScriptRaised,
     SnapshotRequested,
@@ -53,6 +54,7 @@ from everstep.trainer.megatron_loop.rank.inbox import Inbox
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.warm_up.run import warm_up
 from everstep.trainer.script import snapshot
+from everstep.trainer.script.execs import on_exec
 
 if TYPE_CHECKING:
     from everstep.trainer.megatron_loop.rank.generation import Generation
@@ -94,8 +96,21 @@ class Rank:
         _set_up_process()
         if assignment.config.megatron.may_stay:
             when_imported("torch", partial(self._pool_communicators, assignment))
+        code = snapshot.current()
+        script = assignment.config.script.called
+        if code and script and code.start.is_guessed and not assignment.plan.resume_step:
+            on_exec(script, lambda _: self._check_exec(assignment))
         self._take_part(assignment)
         self._follow_plans(self._leave(assignment))
+
+    def _check_exec(self, assignment: Assignment) -> None:
+        """Give up the hooks before an `exec`, which they survive only if the read has seen it."""
+        if self._watch is not None and self._watch.step > 0:
+            return
+        why = "the script executes another program, and its read has failed; mend that failure"
+        sender = assignment.plan.generation, assignment.spec.member
+        self._link.send(ScriptRaised(*sender, 0, why, "", relaunch=Relaunch(why)))
+        self.wait_to_be_killed()
 
     def warm_up(self, order: WarmUp) -> NoReturn:
         """Warm up as a spare, and then be the rank of any plans that need one."""
