@@ -60,4 +60,4 @@ def end(
     """End the job."""
     phases.move(Transition.COMPLETE if outcome == "completed" else Transition.HALT)
     stop = Stop(reason, outcome, saves_snapshots, phases.stopped_by, relaunch)
-    return [Send(stop), Finish(outcome, reason, phases.stopped_by, relaunch)]
+    return [Send(stop), Finish.of(stop)]

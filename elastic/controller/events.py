@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.messages import Order, Reported, Requested
+from everstep.elastic.protocol.messages import Order, Reported, Requested, Stop
 from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
 from everstep.elastic.protocol.snapshots import HeldSnapshot
 
@@ -158,6 +158,11 @@ class Finish:
     reason: str
     stopped_by: StoppedBy | None = None
     relaunch: Relaunch | None = None
+
+    @classmethod
+    def of(cls, stop: Stop) -> Finish:
+        """Return the end that `stop` announces to the agents."""
+        return cls(stop.outcome, stop.reason, stop.stopped_by, stop.relaunch)
 
 
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | CleanCheckpoints | FindSnapshots | Finish

@@ -163,7 +163,7 @@ class Candidate:
         stop = await self._last_resort.after_error(line, guard)
         if stop is None:
             return None
-        finish = Finish(stop.outcome, stop.reason, stop.stopped_by, stop.relaunch)
+        finish = Finish.of(stop)
         if await self._record_alone(finish, leadership):
             return finish
         ended = f"{stop.outcome}: {stop.reason}"
@@ -229,8 +229,7 @@ class Candidate:
             if recorded.stop is None:
                 finish = await self._run(term, recorded)
             else:
-                stop = recorded.stop
-                finish = Finish(stop.outcome, stop.reason, stop.stopped_by, stop.relaunch)
+                finish = Finish.of(recorded.stop)
                 if recorder.is_concluded:
                     return finish
                 lacks_only_summary = recorder.has_recorded(finish)

@@ -359,10 +359,9 @@ class Rendezvous:
                 find_etcd()
                 check_programs()
             address = str(socket.getaddrinfo(host, 0)[0][4][0])
-            code = snapshot.current()
             self._info = replace(
                 info,
-                is_unread=bool(config.megatron.why_no_hooks or (code and code.start.is_guessed)),
+                is_unread=bool(config.megatron.why_no_hooks or snapshot.is_guessed()),
                 host=address,
                 addresses=tuple(interfaces()),
                 ports=(reserved_port(address), reserved_port(address)),

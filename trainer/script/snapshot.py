@@ -134,6 +134,12 @@ class _Process:
     descriptor: int | None = None
 
 
+def is_guessed() -> bool:
+    """Return whether the job's flags were guessed, because the read of its script has failed."""
+    code = current()
+    return code is not None and code.start.is_guessed
+
+
 def current() -> Snapshot | None:
     """Return the code snapshot that this process holds or has inherited. Raises OSError."""
     if _Process.snapshot is None and (path := os.environ.get(ARCHIVE)):

@@ -50,7 +50,7 @@ def hint_for_command(
     if guess is not None:
         return _as_guess(guess, failure)
     if error and is_dry_run:
-        # Its job file would keep the level `restarts` after the error is mended.
+        # Its job file would keep the level `restarts` after the error is fixed.
         raise Inconclusive(f"{error}\nA start would run this command at the level `restarts`.")
     if error:
         flags.notes.append(f"WARNING: {error}")

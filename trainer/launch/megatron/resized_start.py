@@ -32,8 +32,7 @@ def changed_sizes(written: SnapshotId, last: LastLoad, config: RunConfig) -> str
 
 def is_guessed(config: RunConfig) -> bool:
     """Return whether the sizes come neither from a read of the script nor from its ranks."""
-    code = snapshot.current()
-    return code is not None and code.start.is_guessed and config.megatron.facts_from == "read"
+    return snapshot.is_guessed() and config.megatron.facts_from == "read"
 
 
 def _is_bound_to_rank(first_shard: Path) -> bool:

@@ -103,8 +103,7 @@ class MegatronStart(Resumable):
         """Return whether the run has completed its steps, allowing for any `everstep update`."""
         if self.earlier is None or (self.is_ordered and self.abandoned):
             return False
-        code = snapshot.current()
-        if config.megatron.facts_from != "read" or (code is not None and code.start.is_guessed):
+        if config.megatron.facts_from != "read" or snapshot.is_guessed():
             # Only the ranks can tell whether the script now asks for more steps.
             return False
         # Another command may have more to do after the last step, such as a longer evaluation.

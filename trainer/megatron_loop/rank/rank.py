@@ -96,9 +96,8 @@ class Rank:
         _set_up_process()
         if assignment.config.megatron.may_stay:
             when_imported("torch", partial(self._pool_communicators, assignment))
-        code = snapshot.current()
         script = assignment.config.script.called
-        if code and script and code.start.is_guessed and not assignment.plan.resume_step:
+        if script and snapshot.is_guessed() and not assignment.plan.resume_step:
             on_exec(script, lambda _: self._check_exec(assignment))
         self._take_part(assignment)
         self._follow_plans(self._leave(assignment))
@@ -107,7 +106,7 @@ class Rank:
         """Give up the hooks before an `exec`, which they survive only if the read has seen it."""
         if self._watch is not None and self._watch.step > 0:
             return
-        why = "the script executes another program, and its read has failed; mend that failure"
+        why = "the script executes another program, and its read has failed; fix that failure"
         sender = assignment.plan.generation, assignment.spec.member
         self._link.send(ScriptRaised(*sender, 0, why, "", relaunch=Relaunch(why)))
         self.wait_to_be_killed()
