@@ -19,8 +19,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -40,8 +40,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -60,8 +60,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -92,7 +92,7 @@ spec:
           tolerationSeconds: 30
       containers:
         - name: agent
-          image: everstep:0.6.0
+          image: everstep:0.7.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -167,8 +167,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -185,8 +185,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -219,7 +219,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.6.0
+          image: everstep:0.7.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -277,8 +277,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -298,8 +298,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -319,8 +319,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -339,8 +339,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -360,8 +360,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -379,8 +379,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -401,8 +401,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -421,8 +421,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -510,8 +510,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -550,8 +550,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -577,8 +577,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -597,8 +597,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -610,8 +610,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -623,8 +623,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -647,7 +647,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.6.0
+      image: everstep:0.7.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}

@@ -21,8 +21,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -42,8 +42,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -62,8 +62,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -183,8 +183,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -201,8 +201,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -301,8 +301,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -322,8 +322,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -343,8 +343,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -363,8 +363,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -384,8 +384,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -403,8 +403,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -425,8 +425,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -445,8 +445,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -534,8 +534,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -572,8 +572,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -599,8 +599,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -623,8 +623,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -638,8 +638,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -651,8 +651,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -664,8 +664,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -723,8 +723,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -736,8 +736,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -750,8 +750,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -766,8 +766,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-5afa9962
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -796,8 +796,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.6.0
-        helm.sh/chart: everstep-0.6.0
+        app.kubernetes.io/version: 0.7.0
+        helm.sh/chart: everstep-0.7.0
     spec:
       automountServiceAccountToken: true
       containers:

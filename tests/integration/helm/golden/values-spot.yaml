@@ -20,8 +20,8 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -56,8 +56,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -102,7 +102,7 @@ spec:
                   app.kubernetes.io/component: agent
       containers:
         - name: agent
-          image: everstep:0.6.0
+          image: everstep:0.7.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -174,8 +174,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -192,8 +192,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -226,7 +226,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.6.0
+          image: everstep:0.7.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -290,8 +290,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -311,8 +311,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -332,8 +332,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -352,8 +352,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -373,8 +373,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -392,8 +392,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -414,8 +414,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -434,8 +434,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.6.0
-        app.kubernetes.io/version: "0.6.0"
+        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: "0.7.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -523,8 +523,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -578,8 +578,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -606,8 +606,8 @@ metadata:
   # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -620,8 +620,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -635,8 +635,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -650,8 +650,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -665,8 +665,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -685,8 +685,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -698,8 +698,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -711,8 +711,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.6.0
-    app.kubernetes.io/version: "0.6.0"
+    helm.sh/chart: everstep-0.7.0
+    app.kubernetes.io/version: "0.7.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -735,7 +735,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.6.0
+      image: everstep:0.7.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
