@@ -87,6 +87,8 @@ nav:
       - Journal: journal.md
       - Fault kinds: fault-kinds.md
       - run-directory.md
+      - slurm-reference.md
+      - kubernetes-reference.md
       - families.md
       - benchmarks.md
       - tested.md
