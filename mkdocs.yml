@@ -35,28 +35,30 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # as on GitHub
 
 nav:
-  - Getting started:
+  - Start here:
       - Introduction: index.md
       - quickstart.md
-      - torchrun.md
       - failures.md
-      - verify.md
-      - configuration.md
-      - gpus.md
+      - slurm.md
+      - kubernetes.md
+  - Evaluate everstep:
       - Comparison with other tools: comparison.md
       - simulate.md
+      - gpus.md
       - examples.md
       - example-megatron_script.md
       - example-smollm2.md
   - Your script:
+      - install.md
+      - torchrun.md
+      - verify.md
+      - configuration.md
       - workloads.md
       - forks.md
       - fine-tuning.md
       - launchers.md
-  - Run on a cluster:
+  - More on clusters:
       - multi-node.md
-      - slurm.md
-      - kubernetes.md
       - security.md
   - Operate a job:
       - monitoring.md
@@ -80,6 +82,7 @@ nav:
       - reduced-tp.md
       - hardware.md
   - Reference:
+      - recovery.md
       - Commands: commands.md
       - Settings: settings.md
       - Python API: api.md
@@ -113,6 +116,8 @@ nav:
       - own-loop/gpus.md
       - own-loop/clusters.md
       - own-loop/weights.md
+      - own-loop/tested.md
+      - own-loop/architecture.md
       - own-loop/settings.md
       - own-loop/reference.md
       - own-loop/megatron-names.md

@@ -31,7 +31,7 @@ PAGES: Final[dict[str, Callable[[], str]]] = {
     "own-loop/settings.md": settings.frozen_page,
 }
 PARTS: Final[dict[str, Callable[[], str]]] = {
-    "failures.md": failure_policy.part,
+    "recovery.md": failure_policy.part,
     "torchrun.md": torchrun.part,
 }
 """The written pages that have a generated part between `BEGIN` and `END`."""

@@ -54,6 +54,13 @@ def test_pages_that_the_code_and_the_chart_name_exist() -> None:
     assert broken == []
 
 
+@pytest.mark.parametrize("cluster", ["slurm", "kubernetes"])
+def test_a_newcomer_reads_at_most_5000_words(cluster: str) -> None:
+    pages = ("README.md", "docs/quickstart.md", "docs/failures.md", f"docs/{cluster}.md")
+    words = {page: len((ROOT / page).read_text(encoding="utf-8").split()) for page in pages}
+    assert sum(words.values()) <= 5000, f"Move details to the reference: {words}"
+
+
 def test_the_glossary_has_at_most_30_terms() -> None:
     glossary = (ROOT / "docs/glossary.md").read_text(encoding="utf-8")
     terms = re.findall(r"^(?:[-|] )?\*\*", glossary, re.MULTILINE)

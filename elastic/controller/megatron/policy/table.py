@@ -1,6 +1,6 @@
 """The one decision after a failed plan: change something, then wait, and halt last.
 
-The first row of `TABLE` that applies decides. docs/failures.md is generated from it.
+The first row of `TABLE` that applies decides. docs/recovery.md is generated from it.
 """
 
 from __future__ import annotations
@@ -389,19 +389,19 @@ class Row(NamedTuple):
 
 TABLE: Final = (
     Row(
-        "A [recovery in place](in-place.md) failed, or had to wait for a stuck abort.",
-        f"Use new processes for one recovery, the next time for {GROWTH}, and so on up to "
-        f"{MOST_RECOVERIES}. A first stuck abort costs only that rank's process. Neither counts "
-        "toward any other row.",
+        "A [recovery in place](in-place.md) failed, or a rank hung while it aborted NCCL.",
+        f"Give all ranks new processes for one recovery, next time for {GROWTH}, and so on up to "
+        f"{MOST_RECOVERIES}. The first such hang replaces only that rank. Neither counts as a "
+        "repeated error.",
         _use_new_processes,
     ),
     Row(
-        "The plan tried an [update](updates.md).",
+        "The job failed while it was trying an [update](updates.md).",
         "Go back to the old command, and forget the failure.",
         _revert_update,
     ),
     Row(
-        "The ranks were only to save the last checkpoint.",
+        "The job is ending, and the ranks that it restarted to save a checkpoint have failed.",
         f"Try up to {SAVE_ATTEMPTS} times, but not after an exception or a repeated error. Then "
         "write the snapshot to disk instead.",
         _write_snapshot,
@@ -418,17 +418,17 @@ TABLE: Final = (
         _halt_at_limit,
     ),
     Row(
-        "The plan committed no iteration at a [new size](scaling.md).",
+        "The job was [resized](scaling.md), and failed before it committed an iteration.",
         f"After {SIZE_ATTEMPTS} attempts, go back to the old size, and forget the failures.",
         _revert_size,
     ),
     Row(
-        "[everstep's own code](failures.md#errors-in-everstep-itself) raised an unexpected error.",
-        "Continue without that feature, or else without hooks. This counts toward no other row.",
+        "[everstep's own code](recovery.md#errors-in-everstep-itself) raised an unexpected error.",
+        "Continue without the feature that raised it. This uses up no restart.",
         _avoid_bug,
     ),
     Row(
-        "The [pair test](failures.md#a-link-is-broken) names nodes of the plan, and the job can "
+        "The [pair test](recovery.md#a-link-is-broken) has found bad nodes, and the job can "
         "train without them.",
         "Continue without them.",
         _leave_bad_nodes,
@@ -439,24 +439,24 @@ TABLE: Final = (
         _halt_for_setup,
     ),
     Row(
-        "It ran out of memory with a larger microbatch group than the script's.",
-        "Keep to the script's group for a day.",
+        "A shrunken pipeline ran out of memory with [larger microbatch groups](fewer-replicas.md).",
+        "Keep the script's group size for a day.",
         _ban_microbatch_group,
     ),
     Row(
-        "An error other than of storage came back, and there were [guests](reduced-tp.md) each "
-        "time. Or a job with guests would halt.",
-        "Ban reduced TP.",
+        "The same error, other than a storage error, came back with a replica at "
+        "[reduced TP](reduced-tp.md) each time. Or a job with such a replica is about to halt.",
+        "Ban reduced TP, and drop that replica.",
         _ban_guests,
     ),
     Row(
-        "Such an error came back, and each plan had other microbatch groups than the script's.",
+        "Such an error came back, each time in a shrunken pipeline with changed microbatch groups.",
         "Ban these groups, and with them the recomputation that freed memory for them.",
         _ban_failing_groups,
     ),
     Row(
         f"While GPUs were missing, it ran out of memory twice within {MEMORY_STEPS} iterations, "
-        "or would halt for an error that kept it from committing any iteration.",
+        "or is about to halt for an error that kept it from committing any iteration.",
         "Once the error has had `--max-restarts` restarts, ban that layout and all smaller ones "
         "for a day, and wait for GPUs.",
         _ban_layout,
@@ -464,18 +464,18 @@ TABLE: Final = (
     Row(
         "An error came back on the same GPUs or nodes, but not on most, and the job can train "
         "without them. Once is enough if their last ban ended less than a day ago.",
-        "Ban them. For an error of storage, that is always whole nodes.",
+        "Ban them. After a storage error, ban their whole nodes.",
         _ban_gpus,
     ),
     Row(
         "Hangs or lost connections keep coming back, and the pair test passes or cannot run.",
-        "Train [without the suspects in turn](failures.md#a-link-fails-now-and-then).",
+        "Train [without the suspects in turn](recovery.md#a-link-fails-now-and-then).",
         _try_without_nodes,
     ),
     Row(
-        "The job keeps failing with errors of storage, lost connections or hangs, or with any "
-        "exception after an error of storage in the same iteration.",
-        f"Pause and try again, for `checkpoint.timeout_seconds`. The pause doubles from "
+        "The job keeps failing with storage errors, lost connections or hangs, or with any "
+        "exception after a storage error in the same iteration.",
+        "Retry for 30 minutes (`checkpoint.timeout_seconds`), with a pause that doubles from "
         f"{FIRST_PAUSE_SECONDS:g} s to {LONGEST_PAUSE_SECONDS:g} s.",
         _wait_out,
     ),
