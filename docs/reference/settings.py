@@ -5,6 +5,16 @@ from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.config.schema import FOR_USERS, RECORDED, Setting, with_entries
 from everstep.trainer.config.scopes import Kind
 
+USUAL_LIMITS = """
+Unless a setting says otherwise, a duration is a number of seconds from 0.001 to 10,000,000. Text
+may not contain control characters.
+"""
+SHORT_FORMS = {
+    "a number from 0.001 to 10,000,000 s": "a duration",
+    "text without control characters": "text",
+    "a list in which each entry is text": "a list of texts",
+}
+"""The limits that many settings share are stated once, in `USUAL_LIMITS`."""
 INTRODUCTION = """
 # Settings
 
@@ -15,7 +25,7 @@ FILLED_IN = f"""
 ## {RECORDED}
 
 These record what everstep found out about your script. You meet them in the job file of a dry run,
-and do not need to set them.
+and do not need to set them. `everstep config` prints their defaults and limits.
 """
 FROZEN_INTRODUCTION = """
 # Settings of the frozen loop
@@ -37,14 +47,24 @@ Megatron's loop rejects these, or takes them from its flags, except where noted.
 
 def page() -> str:
     """Return the Markdown of settings.md."""
-    parts = [INTRODUCTION]
-    for title, opening in (FOR_USERS, f"## {FOR_USERS}"), (RECORDED, FILLED_IN):
-        parts.append(opening)
-        for each in with_entries():
-            if each.part == title:
-                default = each.megatron_default or each.default
-                parts.append(_entry(each, general(each.meaning), default))
-    return blocks(*parts)
+    entries = [
+        _entry(each, general(each.meaning), each.megatron_default or each.default)
+        for each in with_entries()
+        if each.part == FOR_USERS
+    ]
+    recorded = [
+        (f"`{each.name}`", general(each.meaning))
+        for each in with_entries()
+        if each.part == RECORDED
+    ]
+    return blocks(
+        INTRODUCTION,
+        USUAL_LIMITS,
+        f"## {FOR_USERS}",
+        *entries,
+        FILLED_IN,
+        table(["Setting", "Meaning"], recorded),
+    )
 
 
 def frozen_page() -> str:
@@ -69,6 +89,7 @@ def frozen_page() -> str:
         f"It rejects {', '.join(rejected)} and the section `megatron`.",
         table(["Setting", "Other default", "Other meaning"], differences),
         FROZEN_ONLY,
+        USUAL_LIMITS,
         *own,
     )
 
@@ -78,9 +99,12 @@ def _entry(setting: Setting, meaning: str, default: str) -> str:
         "required": "This setting is required.",
         "derived": "The default follows from other settings.",
     }.get(default, f"Default: `{default}`.")
+    allowed = setting.allowed
+    for long, short in SHORT_FORMS.items():
+        allowed = allowed.replace(long, short)
     return blocks(
         f"### `{setting.name}`",
         f"Alias: `{setting.alias}`" if setting.alias else "",
         meaning,
-        f"{default} Allowed: {prose(setting.allowed)}.",
+        f"{default} Allowed: {prose(allowed)}.",
     )
