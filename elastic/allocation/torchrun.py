@@ -13,6 +13,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import dropwhile
 from pathlib import Path
 
@@ -20,6 +21,7 @@ import msgspec
 import psutil
 
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.node_options import NodeOptions, options_in
 
 OF_A_RANK = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE")
 REFUSED = {
@@ -39,6 +41,8 @@ class CommandLine(msgspec.Struct, frozen=True):
     """The torchrun options that were given, by their names in torchrun's parser."""
     own: list[str] = []
     """The arguments that are everstep's options."""
+    of_nvrx: list[str] = []
+    """The options that only NVRx's ft_launcher has, as they were spelled and without values."""
     unknown: list[str] = []
     """The arguments that neither torchrun nor everstep recognizes."""
     script: list[str] = []
@@ -111,42 +115,36 @@ def of_torchrun(environment: Mapping[str, str], given: Mapping[str, str]) -> All
 
     Some options are not in the environment, and are read from the options `given` to torchrun.
     """
-    names = ("nnodes", "nproc_per_node", "local_addr", *(n.replace("-", "_") for n in REFUSED))
-    options = {name: given.get(name, environment.get(f"PET_{name.upper()}", "")) for name in names}
+    options = {**options_in(environment), **given}
     nodes, devices = int(environment["GROUP_WORLD_SIZE"]), int(environment["LOCAL_WORLD_SIZE"])
     return Allocation(
         name=f"torchrun {environment['TORCHELASTIC_RUN_ID']} at {environment['MASTER_ADDR']}",
         nodes=nodes,
         node=int(environment["GROUP_RANK"]),
         node_name=socket.gethostname(),
-        devices=devices if options["nproc_per_node"] or devices > 1 else None,
+        devices=devices if "nproc_per_node" in options or devices > 1 else None,
         peer=environment["MASTER_ADDR"],
-        host=options["local_addr"] or None,
-        is_elastic=":" in options["nnodes"],
+        host=options.get("local_addr") or None,
+        is_elastic=":" in options.get("nnodes", ""),
         problem="\n".join(
             f"torchrun --{name}: This option is not supported, because one process starts all "
             f"workers of a node. {remedy}"
             for name, remedy in REFUSED.items()
-            if options[name.replace("-", "_")] not in ("", "0")
+            if name.replace("-", "_") in options
         ),
     )
 
 
 def of_variables(environment: Mapping[str, str], gpus: int | None) -> Allocation:
     """Return the allocation of a pod from its PET_* variables. Raises ValueError."""
-    try:
-        devices = environment.get("PET_NPROC_PER_NODE", "")
-        return Allocation(
-            name=f"the pods of {environment['PET_MASTER_ADDR']}",
-            nodes=int(environment["PET_NNODES"].rpartition(":")[2]),
-            node=int(environment["PET_NODE_RANK"]),
-            node_name=socket.gethostname(),
-            devices=int(devices) if devices.isdecimal() else gpus or None,
-            peer=environment["PET_MASTER_ADDR"],
-            is_elastic=":" in environment["PET_NNODES"],
-        )
-    except (KeyError, ValueError) as error:
-        raise ValueError(
-            f"--torchrun: A PET_* variable is missing or invalid ({error}). Start this command "
-            "with torchrun, or set PET_MASTER_ADDR and the integers PET_NNODES and PET_NODE_RANK."
-        ) from None
+    options = NodeOptions(options_in(environment), environment)
+    with suppress(ValueError):
+        place = options.own_place(gpus)
+        if options.nnodes and not place.is_numbered:
+            return place
+        if options.nnodes and options.given.keys() >= {"master_addr", "node_rank"}:
+            return replace(place, name=f"the pods of {place.peer}")
+    raise ValueError(
+        "--torchrun: A PET_* variable is missing or invalid. Start this command with torchrun, or "
+        "set PET_MASTER_ADDR and the integers PET_NNODES and PET_NODE_RANK."
+    )

@@ -8,12 +8,19 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from torch.distributed.run import get_args_parser
+
+OF_NVRX = re.compile(
+    r"--(ft[-_][-\w]+|(term|workers[-_]stop)[-_]timeout|restart[-_]policy"
+    r"|fault-tol-cfg-path|ignore-missing-fault-tol-cfg)"
+)
+"""The options that any release of NVRx's ft_launcher adds to torchrun's."""
 
 
 class _Parser(ArgumentParser):
@@ -33,6 +40,11 @@ def parse(words: Sequence[str], own: Mapping[str, bool]) -> dict[str, Any]:
     parser.add_argument("-h", dest="--help", action="append_const", const=None)
     for option, takes_value in own.items():
         parser.add_argument(option, dest=option, action="append" if takes_value else "append_const")
+    # The script's own flags, such as --ft-num-warmup-iters, still stay with the script.
+    of_nvrx = dict.fromkeys(filter(OF_NVRX.fullmatch, (word.partition("=")[0] for word in words)))
+    for option in of_nvrx:
+        is_switch = "ignore-missing" in option
+        parser.add_argument(option, dest=option, action="append_const" if is_switch else "append")
     try:
         found, unknown = parser.parse_known_args(words, unset)
     except ValueError as error:
@@ -46,6 +58,7 @@ def parse(words: Sequence[str], own: Mapping[str, bool]) -> dict[str, Any]:
             for value in given.pop(option, ())
         ],
         "options": {name: str(value) for name, value in given.items() if name[0] != "-"},
+        "of_nvrx": [option for option in of_nvrx if option in given],
         "unknown": unknown,
     }
 

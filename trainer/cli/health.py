@@ -158,7 +158,7 @@ def _check_network(port: int, as_json: bool) -> NoReturn:
         refuse(how)
     if allocation is None:
         raise typer.Exit  # The node's first process tests all its GPUs.
-    if allocation.nodes < 2:
+    if allocation.nodes < 2 or not allocation.is_numbered:
         refuse(how)
 
     def say(text: str) -> None:

@@ -66,8 +66,8 @@ RunDir = Annotated[
     Path | None,
     typer.Option(
         help="The directory for the run's logs and other files. The default is SAVE/run if the "
-        "script has --save, and otherwise runs/JOB-TIME. Under srun or torchrun, and on several "
-        "hosts, it is runs/SCRIPT."
+        "script has --save. Otherwise it is runs/JOB-TIME, or runs/SCRIPT on several hosts and "
+        "under srun or torchrun."
     ),
 ]
 DryRun = Annotated[
@@ -116,8 +116,8 @@ def megatron(
     """Run a Megatron-LM or Megatron Bridge script, unchanged, as a fault-tolerant job.
 
     Use this command in place of torchrun: `everstep megatron --nproc-per-node 8 pretrain_gpt.py
-    --num-layers ...`. The options below, and torchrun's own options, come before the script. To
-    resume the job, repeat the command.
+    --num-layers ...`. The options below, and those of torchrun or ft_launcher, come before the
+    script. torchrun's `PET_*` variables count too. To resume the job, repeat the command.
 
     The job is stock Megatron while nothing fails, and it recovers from snapshots in host memory.
     `--set cluster.spare_devices=N` keeps N of the GPUs as spares. Without a spare, a data-parallel
@@ -125,9 +125,9 @@ def megatron(
     call Megatron's `pretrain` is only restarted. The start names the job's level of protection, and
     what would raise it.
 
-    A multi-node job needs a `--run-dir` that all nodes see. Give `--nnodes`, `--node-rank` and
-    `--master-addr` on each node, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS
-    -m everstep megatron ...`.
+    A multi-node job needs a `--save` or `--run-dir` that all nodes see. Keep torchrun's rendezvous
+    options, or use `srun everstep megatron --slurm ...` or `torchrun OPTIONS -m everstep megatron
+    ...`.
 
     The exit codes are those of `everstep run`.
     """
@@ -136,10 +136,10 @@ def megatron(
 
     torchrun: TorchrunOptions = context.meta[GIVEN]
     with refusing(ValueError):
-        torchrun.check(is_allocated=slurm or TORCHRUN in os.environ)
+        torchrun.check(is_allocated=slurm or TORCHRUN in os.environ, command=context.info_name)
     for note in torchrun.notes():
         typer.echo(note, err=True)
-    nnodes = torchrun.nnodes or nnodes
+    nnodes = torchrun.training_nodes or nnodes
     launch = Launch(
         script,
         [word for word in arguments or [] if word != "--dry-run"],
@@ -162,11 +162,12 @@ def megatron(
 def _run_node(launch: Launch, allocation: Allocation) -> int:
     """Run one node of a multi-node job, and return the exit code."""
     from everstep.trainer.launch.allocation_node import run_node
+    from everstep.trainer.launch.megatron.first_save import shared_run_dir
     from everstep.trainer.launch.script_job_file import job_notes, job_to_run
 
     with refusing(ValueError):
-        name = launch.script.module or Path(launch.script.path).stem
-    run_dir = launch.run_dir or Path("runs", name)
+        script = launch.script
+    run_dir = launch.run_dir or shared_run_dir(script)
     launch = replace(
         launch,
         per_node=launch.per_node or allocation.devices or 0,

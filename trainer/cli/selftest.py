@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from everstep.elastic.allocation.node_options import forget_variables
 from everstep.trainer.cli.options import load_job, refuse, refusing
 from everstep.trainer.config.frozen_notes import FROZEN
 
@@ -71,6 +72,7 @@ def demo(
     from everstep.trainer.selftest.commands import DEMO_CONFIG
     from everstep.trainer.selftest.demo.command import CannotShow, show_megatron
 
+    forget_variables()
     has_job_file = bool(config or faults or overrides)
     if has_job_file and loop is Loop.MEGATRON:
         refuse("--config, --faults and --set change the frozen loop's demo. Remove them or --loop.")
@@ -130,5 +132,6 @@ def gpu_check(
     from everstep.trainer.selftest.gpu_check.command import check_gpus
     from everstep.trainer.selftest.gpu_check.session import CheckRefused
 
+    forget_variables()
     with refusing(CheckRefused, CannotEmulate):
         raise typer.Exit(check_gpus(only or [], output, seconds, emulates=cpu))

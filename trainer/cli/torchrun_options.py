@@ -1,17 +1,18 @@
-"""torchrun's options on the command line of ``everstep megatron`` and ``everstep script``."""
+"""The options of torchrun and ft_launcher, for the commands that take their place."""
 
 from __future__ import annotations
 
 import os
 import re
-import socket
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
 from typer.core import TyperCommand, TyperOption
 
-from everstep.trainer.cli.options import refusing
+from everstep.elastic.allocation.node_options import SWITCHES, NodeOptions, options_in
+from everstep.trainer.cli.options import TORCHRUN, refusing
 
 if TYPE_CHECKING:
     from everstep.elastic.allocation.allocation import Allocation
@@ -47,6 +48,18 @@ WITHOUT_EFFECT = {
 REMEDIES = {
     "virtual_local_rank": "Remove it. Each worker selects its own GPU from CUDA_VISIBLE_DEVICES.",
 }
+ACCEPTED = {*USED}.union(*WITHOUT_EFFECT.values())
+NVRX_WITHOUT_EFFECT = {
+    "heartbeat|section|safety": "everstep derives its deadlines from the job's step times. To "
+    "allow more, set health.progress_floor_seconds or health.progress_initial_seconds",
+    "health|nic|link": "everstep has its own health checks, to which health.extra_checks adds",
+    "log": "the output of each worker is in RUN_DIR/logs",
+    "numa": "ranks are bound only by --numa-binding",
+    "": "everstep has its own settings for recoveries. See docs/launchers.md#ft_launcher",
+}
+"""Why an option of ft_launcher is ignored, by the first pattern that occurs in its name."""
+OF_OLD_NVRX = re.compile("ft-param|fault-tol|--restart")
+"""The spellings from before ft_launcher had hot spares."""
 
 
 class InPlaceOfTorchrun(TyperCommand):
@@ -64,16 +77,31 @@ class InPlaceOfTorchrun(TyperCommand):
             if isinstance(parameter, TyperOption)
             for name in parameter.opts
         }
-        ctx.meta[GIVEN] = TorchrunOptions()
+        # Under torchrun, the variables were meant for it.
+        variables = {} if TORCHRUN in os.environ else options_in(os.environ)
+        given = {name: variables[name] for name in variables if name in {*ACCEPTED, *REMEDIES}}
+        unknown: list[str] = []
+        of_nvrx: list[str] = []
         if _has_other_options(args, takes_value):
             from everstep.elastic.allocation.torchrun import parse_command_line
 
             own = {name: takes for name, takes in takes_value.items() if name not in COUNTS}
             with refusing(ValueError):
                 line = parse_command_line([*args, NO_SCRIPT], own)
-            ctx.meta[GIVEN] = TorchrunOptions(line.options, line.unknown)
+            given |= line.options
+            unknown = line.unknown
+            of_nvrx = line.of_nvrx
             args = [*line.own, *line.script[:-1]]
-        return super().parse_args(ctx, args)
+        rest = super().parse_args(ctx, args)
+        for name in "nnodes", "nproc_per_node":
+            if ctx.params.get(name):
+                given[name] = str(ctx.params[name])
+        # ft_launcher's default is c10d. No static rendezvous has the same line in all srun tasks.
+        is_same_line = "SLURM_STEP_NUM_NODES" in os.environ and "node_rank" not in given
+        if (of_nvrx or is_same_line) and given.keys() & {"rdzv_endpoint", "master_addr"}:
+            given.setdefault("rdzv_backend", "c10d")
+        ctx.meta[GIVEN] = TorchrunOptions(given, dict(os.environ), unknown, of_nvrx)
+        return rest
 
 
 def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> bool:
@@ -92,63 +120,84 @@ def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> 
     return False
 
 
-@dataclass(frozen=True, slots=True)
-class TorchrunOptions:
-    """The torchrun options of a command line.
+@dataclass(frozen=True)
+class TorchrunOptions(NodeOptions):
+    """The options of a command line, and those of PET_* variables that it does not override."""
 
-    `given` maps each option's argparse name, such as nproc_per_node, to its value. `unknown` lists
-    the options that neither everstep nor torchrun has.
-    """
-
-    given: Mapping[str, str] = field(default_factory=dict)
     unknown: Sequence[str] = ()
+    """The options that no launcher has."""
+    of_nvrx: Sequence[str] = ()
+    """The options that only ft_launcher has."""
 
-    def check(self, *, is_allocated: bool) -> None:
-        """Raise one ValueError that lists all options that cannot be used.
+    def check(self, *, is_allocated: bool, command: str | None = "megatron") -> None:
+        """Raise one ValueError with all options that cannot be used, and a line that works.
 
         With `is_allocated`, Slurm or torchrun numbers the nodes, so the rendezvous options are not
         checked.
         """
         problems = [
-            f"{word}: Neither everstep nor torchrun has this option." for word in self.unknown
+            f"{word}: Neither everstep nor torchrun has this option. Remove it."
+            for word in self.unknown
         ]
-        harmless = {*USED}.union(*WITHOUT_EFFECT.values())
-        problems += [
-            f"{_option(name)}: This option is not supported. {REMEDIES.get(name, 'Remove it.')}"
-            for name in self.given
-            if name not in harmless
-        ]
-        if "module" in self.given and "no_python" in self.given:
-            problems.append("--no-python: It cannot go with -m. Write `python -m MODULE` after it.")
-        if self.nproc_per_node is None:
-            count = self.given["nproc_per_node"]
-            problems.append(f"--nproc-per-node {count}: Give a number, gpu, cpu or auto.")
-        if "nnodes" in self.given and self.nnodes is None:
-            problems.append(f"--nnodes {self.given['nnodes']}: Give a positive number, or MIN:MAX.")
-        elif not is_allocated:
-            problems += self._rendezvous_problems()
+        corrected: dict[str, str | None] = dict(self.given)
+        for name, problem, correction in self._problems(is_allocated=is_allocated):
+            variable = f"PET_{name.upper()}"
+            value = self.given[name]
+            is_variable = self.environment.get(variable) == value
+            source = f"{variable}={value}" if is_variable else _written(name, value)
+            problems.append(f"{source}: {problem}")
+            corrected[name] = correction
         if problems:
-            raise ValueError("\n  ".join(["These options cannot be used:", *problems]))
+            words = [_written(name, value) for name, value in corrected.items() if value]
+            line = " ".join([f"Use: everstep {command}", *words, "..."])
+            raise ValueError("\n  ".join(["These options cannot be used:", *problems, line]))
 
-    def _rendezvous_problems(self) -> Iterator[str]:
-        nodes, rank = self.nnodes or 1, int(self.given.get("node_rank", 0))
-        remedy = (
-            "Alternatively, use `torchrun OPTIONS -m everstep megatron` or `srun everstep megatron "
-            "--slurm`."
-        )
-        if self._is_elastic and not self._is_on_many_hosts:
-            yield f"--nnodes {self.given['nnodes']}: On one host, give a single number. {remedy}"
-        if self._is_static and not 0 <= rank < nodes:
-            yield (
-                f"--node-rank {rank}: With --nnodes {nodes}, the rank must be from 0 to "
-                f"{nodes - 1}."
-            )
+    def _problems(self, *, is_allocated: bool) -> Iterator[tuple[str, str, str | None]]:
+        """Yield each wrong option's name, its problem, and a better value or None to remove it."""
+        given = self.given
+        for name in sorted(given.keys() - ACCEPTED):
+            yield name, f"This option is not supported. {REMEDIES.get(name, 'Remove it.')}", None
+        if "module" in given and "no_python" in given:
+            yield "no_python", "It cannot go with -m. Remove it.", None
+        if self.nproc_per_node is None:
+            yield "nproc_per_node", "Give a number, gpu, cpu or auto.", "gpu"
+        if not given.get("max_restarts", "0").removeprefix("-").isdecimal():
+            yield "max_restarts", "Give a number.", "3"
+        nodes = max(1, *self._node_range)
+        if "nnodes" in given and self.nnodes is None:
+            yield "nnodes", "Give a positive number, or MIN:MAX.", str(nodes)
+        elif not is_allocated:
+            if self._is_elastic and not self._is_on_many_hosts:
+                several = "For several, add `--rdzv-backend c10d --rdzv-endpoint HOST`."
+                yield "nnodes", f"On one host, give a single number. {several}", "1"
+            rank = given.get("node_rank", "0")
+            if not rank.isdecimal() or (self._is_static and int(rank) >= nodes):
+                problem = f"With --nnodes {nodes}, the rank must be from 0 to {nodes - 1}."
+                yield "node_rank", problem, str(nodes - 1)
 
     def notes(self) -> Iterator[str]:
-        """Yield a sentence for each group of options that are accepted but have no effect."""
-        for why, names in WITHOUT_EFFECT.items():
-            if ignored := [_option(name) for name in names if name in self.given]:
-                yield f"Ignoring {', '.join(ignored)}, because {why}."
+        """Yield a sentence for each group of options that have no effect, or an unexpected one."""
+        ignored = {
+            why: [_option(name) for name in names if name in self.given]
+            for why, names in WITHOUT_EFFECT.items()
+        }
+        for option in self.of_nvrx:
+            pattern = next(each for each in NVRX_WITHOUT_EFFECT if re.search(each, option))
+            ignored.setdefault(NVRX_WITHOUT_EFFECT[pattern], []).append(option)
+        for why, options in ignored.items():
+            if options:
+                yield f"Ignoring {', '.join(options)}, because {why}."
+        if self._is_elastic:
+            yield (
+                f"--nnodes {self.given['nnodes']}: The job expects {self.nnodes} nodes, and trains "
+                f"on {self.training_nodes}. For any other number N, write --nnodes N."
+            )
+
+    @property
+    def training_nodes(self) -> int | None:
+        """The nodes in Megatron's world. ft_launcher keeps those beyond MIN as hot spares."""
+        has_spares = self.of_nvrx and not any(map(OF_OLD_NVRX.search, self.of_nvrx))
+        return self._node_range[0] if has_spares and self._is_elastic else self.nnodes
 
     @property
     def overrides(self) -> list[str]:
@@ -167,68 +216,12 @@ class TorchrunOptions:
         binding = cast("NumaBinding | None", self.given.get("numa_binding"))
         return Form("module" in self.given, "no_python" in self.given, binding)
 
-    @property
-    def nproc_per_node(self) -> int | None:
-        """The number of workers per node. It is 0 for one per GPU, and None if it is invalid."""
-        count = self.given.get("nproc_per_node", "auto")
-        if count.isdecimal():
-            return int(count)
-        return {"auto": 0, "gpu": 0, "cpu": len(os.sched_getaffinity(0))}.get(count)
-
-    @property
-    def nnodes(self) -> int | None:
-        """The largest number of nodes, or None if --nnodes is missing or invalid."""
-        least, most = self._node_range
-        return most if 0 < least <= most else None
-
     def allocation(self, gpus: int | None) -> Allocation | None:
         """Return the allocation that torchrun's rendezvous options describe.
 
         Returns None if the job runs on this host alone. `gpus` is this host's number of GPUs.
         """
-        from everstep.elastic.allocation.allocation import Allocation
-
-        if not self._is_on_many_hosts:
-            return None
-        endpoint = self.given.get("rdzv_endpoint") or self.given.get("master_addr", "127.0.0.1")
-        peer = re.sub(r"^(\[.*\]|[^:]*):\d+$", r"\1", endpoint).strip("[]")
-        rdzv_id = None if self._is_static else self.given.get("rdzv_id")
-        allocation = Allocation(
-            name=f"rendezvous {rdzv_id}" if rdzv_id else f"the launch with master {peer}",
-            nodes=self.nnodes or 1,
-            node=int(self.given.get("node_rank", 0)),
-            node_name=socket.gethostname(),
-            devices=self.nproc_per_node or gpus or None,
-            peer=peer,
-            host=self.given.get("local_addr"),
-            is_elastic=self._is_elastic,
-        )
-        if self._is_static:
-            return allocation
-        # torchrun ignores --node-rank here, so a script may well give all nodes the same.
-        spans_job = os.environ.get("SLURM_STEP_NUM_NODES") == str(allocation.nodes)
-        has_address = self.given.get("rdzv_endpoint") or "master_addr" in self.given
-        return replace(
-            allocation,
-            node=allocation.node or (int(os.environ["SLURM_NODEID"]) if spans_job else 0),
-            node_name=os.environ.get("SLURMD_NODENAME", allocation.node_name),
-            peer=peer if has_address else socket.gethostname(),
-            is_numbered=False,
-            is_array_task="SLURM_ARRAY_JOB_ID" in os.environ,
-        )
-
-    @property
-    def _is_static(self) -> bool:
-        return self.given.get("rdzv_backend", "static") == "static"
-
-    @property
-    def _node_range(self) -> tuple[int, int]:
-        found = re.fullmatch(r"(\d+)(?::(\d+))?", self.given.get("nnodes", ""))
-        return (int(found[1]), int(found[2] or found[1])) if found else (0, 0)
-
-    @property
-    def _is_elastic(self) -> bool:
-        return self._node_range[0] < self._node_range[1]
+        return self.own_place(gpus) if self._is_on_many_hosts else None
 
     @property
     def _is_on_many_hosts(self) -> bool:
@@ -236,6 +229,10 @@ class TorchrunOptions:
             RENDEZVOUS
         )
         return has_rendezvous and (self.nnodes or 1) > 1
+
+
+def _written(name: str, value: str) -> str:
+    return _option(name) if name in SWITCHES else f"{_option(name)} {shlex.quote(value)}"
 
 
 def _option(name: str) -> str:

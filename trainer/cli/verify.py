@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from everstep.elastic.allocation.node_options import forget_variables
 from everstep.trainer.cli.megatron import Nodes, PerNode
 from everstep.trainer.cli.options import (
     TORCHRUN,
@@ -74,6 +76,7 @@ def verify(
     """
     import msgspec
 
+    from everstep.elastic.allocation.node_numbers import Claim, NodeNumbers
     from everstep.trainer.launch.preflight import count_accelerators
     from everstep.trainer.verify import verification
     from everstep.trainer.verify.command import Command
@@ -83,16 +86,23 @@ def verify(
         refuse("everstep verify starts torchrun itself. Run it in place of torchrun.")
     torchrun: TorchrunOptions = context.meta[GIVEN]
     with refusing(ValueError):
-        torchrun.check(is_allocated=slurm)
+        torchrun.check(is_allocated=slurm, command="verify")
+    forget_variables()
     if (gpus := count_accelerators()) == 0:
         refuse("This machine has no GPU. Run everstep verify where the script trains.")
     allocation = own_allocation(slurm=slurm) or torchrun.allocation(gpus)
-    if allocation and not allocation.is_numbered:
-        refuse("--rdzv-backend: Remove it, and give --node-rank and --master-addr, or use --slurm.")
     if allocation and run_dir is None:
         refuse("On several nodes, give a new --run-dir that all of them see.")
     if not (per_node := torchrun.nproc_per_node or nproc_per_node or gpus):
         refuse("The GPUs of this machine cannot be counted. Give --nproc-per-node.")
+    if allocation and run_dir and not allocation.is_numbered:
+        numbers = NodeNumbers(allocation, run_dir)
+        with refusing(OSError):
+            claim = numbers.look()
+        if not isinstance(claim, Claim):
+            refuse(f"{run_dir} already has {allocation.nodes} nodes. Give a new --run-dir.")
+        context.with_resource(numbers.holding(claim, on_replaced=lambda: None))
+        allocation = replace(allocation, node=claim.node)
     nodes = allocation.nodes if allocation else torchrun.nnodes or nnodes or 1
     words = [script, *(arguments or [])]
     command = Command(words, per_node, nodes, torchrun.given, overrides or [], allocation)

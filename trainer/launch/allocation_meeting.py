@@ -345,7 +345,7 @@ class Rendezvous:
             config, faults = self._read_job()
             config = self._corrected(config)
             endpoints = config.store.endpoints
-            peer = endpoints[0].rpartition(":")[0] if endpoints else allocation.peer
+            peer = endpoints[0].rpartition(":")[0] if endpoints else _resolvable(allocation.peer)
             # The peer may be the node that was lost, whose name need not resolve any more.
             known = self._info.host if self._job else allocation.host
             host = known or own_address(config.cluster.network, peer)
@@ -376,6 +376,14 @@ class Rendezvous:
 def job_file(folder: StartFolder, node: int) -> Path:
     """Return the job file of a node's controller in a launch."""
     return folder.path / f"job{node}.yaml"
+
+
+def _resolvable(peer: str) -> str:
+    """Return `peer`, or else this host, since a pod has a DNS name only while it runs."""
+    with suppress(socket.gaierror):
+        socket.getaddrinfo(peer, 0)
+        return peer
+    return socket.gethostname()
 
 
 def _running_settings(folder: StartFolder) -> Any:

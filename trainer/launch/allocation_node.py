@@ -233,6 +233,8 @@ class _Participant:
                 f"refused: {self._run_dir} is in use by {membership.allocation}. End that job, "
                 "wait for it (sbatch --dependency=singleton), or choose another --run-dir."
             )
+            if not allocation.is_slurm:
+                says += " To join it, give its --rdzv-id or --master-addr, even of a lost host."
             return End(ExitCode.REFUSED, says, is_final=True), not allocation.node
         if membership.end is not None:
             is_failure = membership.end.exit_code in (ExitCode.REFUSED, NODES_LOST)

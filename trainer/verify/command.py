@@ -52,6 +52,13 @@ class Command:
         """Return the command line for plain torchrun."""
         alone = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={self.world_size}"]
         nodes = self._nodes() if self.allocation else alone
+        if self.allocation and not self.allocation.is_numbered:
+            # Node 0 need not be the endpoint's host, as a static rendezvous would require.
+            master = f"{self.allocation.peer}:{self.options.get('master_port', 29500)}"
+            endpoint = self.options.get("rdzv_endpoint") or master
+            job = f"{self.options.get('rdzv_id', 'verify')}-{scratch.parent.name}"
+            nodes += [f"--rdzv-endpoint={endpoint}", f"--rdzv-id={job}"]
+            nodes += self._given("rdzv_backend")
         return [sys.executable, "-m", "torch.distributed.run", *nodes, *self._ranks(scratch)]
 
     def under_everstep(self, scratch: Path, *options: str) -> list[str]:

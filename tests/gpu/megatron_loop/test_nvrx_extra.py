@@ -1,4 +1,4 @@
-"""The extra `nvrx`: the manual's check of storage, and the advice for a user who lacks it."""
+"""NVRx: ft_launcher's options, the manual's check of storage, and the advice to install it."""
 
 import os
 import re
@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.allocation.torchrun_parser import parse
 from everstep.health.probes.user_check import UserCheck
+from everstep.trainer.cli.torchrun_options import USED, TorchrunOptions
 from tests.add_ons import add_on
 from tests.emulator.forking import call
 from tests.gpu.megatron_loop.jobs import TINY, run_job
@@ -30,6 +32,29 @@ def test_the_manuals_check_notices_lost_storage(tmp_path):
     (tmp_path / "site_checks.py").write_text(module.replace("/shared", str(tmp_path)))
     (tmp_path / "data").mkdir()
     assert call(signals_before_and_after_a_loss, tmp_path) == ([], ["check_failed"])
+
+
+def lines_of_ft_launcher():
+    sys.path.insert(0, str(add_on("nvrx")))
+    from nvidia_resiliency_ext.fault_tolerance.launcher import get_args_parser
+
+    return [
+        [option] if action.nargs == 0 else [option, next(iter(action.choices or "1"))]
+        for action in get_args_parser()._actions
+        for option in action.option_strings
+        if action.dest != "help"
+    ]
+
+
+def test_every_option_of_ft_launcher_is_used_or_ignored_with_a_note():
+    lines = call(lines_of_ft_launcher)
+    assert len(lines) > 100
+    for words in lines:
+        line = parse([*words, "gpt.py"], {})
+        assert line["script"] == ["gpt.py"], words
+        options = TorchrunOptions(line["options"], {}, line["unknown"], line["of_nvrx"])
+        options.check(is_allocated=True)
+        assert options.given.keys() & USED or [*options.notes()], words
 
 
 @pytest.mark.skipif(bool(find_spec("nvidia_resiliency_ext")), reason="the package is installed")

@@ -84,7 +84,9 @@ def test_a_script_whose_state_a_recovery_resets_is_not_safe(tmp_path):
 
 
 @pytest.mark.chaos
-def test_a_plain_torch_module_is_verified_on_two_nodes(tmp_path):
+@pytest.mark.parametrize("backend", ["static", "c10d"])
+def test_a_plain_torch_module_is_verified_on_two_nodes(tmp_path, monkeypatch, backend):
+    monkeypatch.setenv("PET_RDZV_BACKEND", backend)
     with socket.create_server(("127.0.0.1", 0)) as unused:
         meeting = (
             "--nnodes=2",

@@ -1,10 +1,11 @@
-"""Keeps one --save for a run whose script names a new directory each time, as with a timestamp."""
+"""Finds a run's --save, and keeps it if the script names a new directory each time."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,7 @@ from xxhash import xxh3_64_hexdigest
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.script import Script
+from everstep.trainer.script.command_line import last_values
 
 
 def first_save(script: Script, read: Sections, run_dir: Path, *, has_other_nodes: bool) -> str:
@@ -80,3 +82,27 @@ def given_save(script: Script) -> str:
         if before == "--save" or word.startswith("--save="):
             given = str(Path(word.removeprefix("--save=")).absolute())
     return given
+
+
+def save_of_bridge(script: Script) -> str:
+    """Return Bridge's checkpoint.save on the command line as an absolute path, or ""."""
+    given = last_values(script.arguments, "checkpoint.save")
+    return str(Path(given[0]).absolute()) if given and given[0] not in ("", "null") else ""
+
+
+def shared_run_dir(script: Script) -> Path:
+    """Return the default run directory of several nodes, which need it before any read."""
+    by_name = Path("runs", script.module or Path(script.path).stem)
+    save = _checkpoint_folder(script)
+    earlier = read_config(by_name).get("script", {}).get("arguments", ())
+    # Until 0.7, runs were there even with --save.
+    if save in ("", _checkpoint_folder(replace(script, arguments=tuple(earlier)))):
+        return by_name
+    return Path(save, "run")
+
+
+def _checkpoint_folder(script: Script) -> str:
+    # Megatron requires an interval. Another program's --save may be a file or a switch.
+    has_interval = any("save-interval" in word for word in script.arguments)
+    save = given_save(script) if has_interval else save_of_bridge(script)
+    return "" if ":/" in save else save

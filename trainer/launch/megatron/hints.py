@@ -22,12 +22,11 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.megatron import flags as megatron_flags
-from everstep.trainer.launch.megatron.first_save import given_save
+from everstep.trainer.launch.megatron.first_save import given_save, save_of_bridge
 from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
-from everstep.trainer.script.command_line import last_values
 
 Read = Callable[[Script], Flags]
 _ONLY_PARSES: Final = Path(__file__).parents[2] / "inspection/command_line_alone.py"
@@ -44,7 +43,7 @@ def hint_for_command(
         why = earlier.get("megatron", {}).get("why_no_hooks")
         # The read of the run's first start may have failed by chance.
         return without_hooks(script, why) if why else flags
-    save = flags.own_save or given_save(script) or _save_of_bridge(script)
+    save = flags.own_save or given_save(script) or save_of_bridge(script)
     run_dir = run_dir or (Path(save, "run") if save else None)
     guess = _guess(read, script, run_dir) if may_guess else None
     if guess is not None:
@@ -104,11 +103,6 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
             "TORCHELASTIC_RUN_ID is `read`"
         )
         return without_hooks(script, why), str(error).strip()
-
-
-def _save_of_bridge(script: Script) -> str:
-    given = last_values(script.arguments, "checkpoint.save")
-    return str(Path(given[0]).absolute()) if given else ""
 
 
 def _failure_in(flags: Flags) -> str:

@@ -3,17 +3,26 @@
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+import yaml
 from torch.distributed.run import get_args_parser
 from typer.main import get_command
 from typer.testing import CliRunner
 
 from everstep.elastic.allocation import torchrun
-from everstep.elastic.allocation.torchrun import CommandLine, of_torchrun, torchrun_words
+from everstep.elastic.allocation.torchrun import (
+    CommandLine,
+    of_torchrun,
+    of_variables,
+    torchrun_words,
+)
 from everstep.elastic.allocation.torchrun_parser import parse
 from everstep.trainer.cli import torchrun_options
 from everstep.trainer.cli.main import app
+from everstep.trainer.config.script import Script
+from everstep.trainer.launch.megatron.first_save import shared_run_dir
 
 COMMANDS = get_command(app).commands
 
@@ -92,7 +101,7 @@ def test_a_rendezvous_that_cannot_work_is_refused_unless_slurm_names_the_nodes(r
 def test_one_refusal_names_all_options_that_cannot_be_used():
     line = "megatron --nnode=4:2 --nproc-per-node many --standalone -m --no_python --dryrun gpt.py"
     ended = CliRunner().invoke(app, line.split())
-    named = {each.split()[0].rstrip(":") for each in ended.stderr.splitlines()[1:]}
+    named = {each.split()[0].rstrip(":") for each in ended.stderr.splitlines()[1:-1]}
     assert ended.exit_code == 2
     assert named == {"--nnodes", "--nproc-per-node", "--no-python", "--dryrun"}
 
@@ -136,3 +145,116 @@ def test_abbreviations_of_the_torchrun_above_an_agent(above):
 def test_max_restarts_becomes_a_setting_and_is_not_ignored(read):
     _, theirs = read("--max_restarts 7 gpt.py")
     assert theirs.overrides == ["health.max_restarts=7"] and not [*theirs.notes()]
+
+
+POD = "PET_NNODES=4 PET_NPROC_PER_NODE=8 PET_NODE_RANK=1 PET_MASTER_ADDR=h0 PET_STANDALONE=0"
+ELASTIC_POD = "PET_NNODES=2:4 PET_RDZV_BACKEND=c10d PET_RDZV_ENDPOINT=h0:23456"
+STEP = "SLURM_STEP_NUM_NODES=3 SLURM_NODEID=1"
+
+
+@pytest.fixture
+def export(monkeypatch):
+    def export(assignments):
+        variables = dict(each.split("=") for each in assignments.split())
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        return variables
+
+    return export
+
+
+@pytest.mark.parametrize("command", ["megatron", "verify"])
+@pytest.mark.parametrize("line", ["", "--nnodes 2 --nproc_per_node=1", "--nnodes 3 --node-rank 0"])
+def test_variables_have_the_same_precedence_as_under_torchrun(read, export, command, line):
+    export(f"{POD} PET_NAME=Rex")
+    stock = get_args_parser().parse_args([*line.split(), "gpt.py"])
+    theirs = read(f"{line} gpt.py", command)[1]
+    theirs.check(is_allocated=False)
+    found = theirs.allocation(2)
+    assert (found.nodes, found.devices) == (int(stock.nnodes), int(stock.nproc_per_node))
+    assert (found.node, found.peer) == (stock.node_rank, stock.master_addr)
+
+
+def test_agent_and_megatron_read_an_elastic_pytorchjob_alike(read, export):
+    found = of_variables(export(ELASTIC_POD), 8)
+    assert found == read("gpt.py")[1].allocation(8)
+    assert (found.nodes, found.peer, found.is_numbered) == (4, "h0", False)
+
+
+def test_variables_of_an_outer_torchrun_are_not_applied_again(read, export):
+    export(f"{POD} PET_MODULE=1 TORCHELASTIC_RUN_ID=a")
+    assert read("gpt.py")[1].given == {}
+
+
+@pytest.mark.parametrize("name", ["NNODES", "NODE_RANK", "NPROC_PER_NODE", "MAX_RESTARTS"])
+def test_refusal_names_an_invalid_variable(read, export, name):
+    export(f"{POD} PET_{name}=$(X)")
+    with pytest.raises(ValueError, match=f"PET_{name}="):
+        read("gpt.py")[1].check(is_allocated=False)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "--nnodes 4:2 --nproc-per-node many -m --no-python --use_env",
+        "--nnodes 1:4",
+        "--nnodes 2 --node-rank 2 --master-addr h0",
+    ],
+)
+def test_refusal_ends_with_a_line_that_is_accepted(read, line):
+    with pytest.raises(ValueError, match="Use: everstep megatron --nnodes") as refusal:
+        read(f"{line} gpt.py")[1].check(is_allocated=False)
+    read(str(refusal.value).rpartition("everstep megatron")[2])[1].check(is_allocated=False)
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "nodes", "training"),
+    [
+        ("", "--rdzv_backend c10d", 4, 4),
+        (STEP, "--rdzv_backend c10d", 3, 3),
+        (STEP, "", 3, 3),
+        ("SLURM_STEP_NUM_NODES=1", "--rdzv_backend c10d", 4, 4),
+        (f"{STEP} SLURM_ARRAY_JOB_ID=7", "--rdzv_backend c10d", 4, 4),
+        ("", "--ft-segment 1", 4, 1),
+        ("", "--ft-param-rank_heartbeat_timeout 30", 4, 4),
+    ],
+)
+def test_size_of_a_job_with_a_range_of_nodes(read, export, variables, options, nodes, training):
+    export(variables)
+    theirs = read(f"--nnodes 1:4 --rdzv_endpoint h0 {options} gpt.py")[1]
+    found = theirs.allocation(8)
+    assert (found.nodes, theirs.training_nodes, found.is_numbered) == (nodes, training, False)
+
+
+def test_old_ft_launcher_options_are_noted_and_the_script_keeps_its_ft_flags(read):
+    line = (
+        "--fault-tol-cfg-path ft.yaml --ft-param-rank_heartbeat_timeout=30 --restart_policy "
+        "any-failed --ignore-missing-fault-tol-cfg gpt.py --ft-num-warmup-iters 5"
+    )
+    own, theirs = read(line)
+    theirs.check(is_allocated=False)
+    assert [own["script"], *own["arguments"]] == line.split()[-3:]
+    notes = " ".join(theirs.notes())
+    assert notes.count(" --") == 4 and "health.progress_floor_seconds" in notes
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("--save /new --save-interval 9", "/new/run"),
+        ("--save=/old --save-interval=5", "runs/gpt"),
+        ("checkpoint.save=/new", "/new/run"),
+        ("checkpoint.save=null", "runs/gpt"),
+        ("--save msc://bucket/gpt --save-interval 9", "runs/gpt"),
+        ("--save model.pt", "runs/gpt"),
+        ("", "runs/gpt"),
+    ],
+)
+def test_nodes_meet_in_save_unless_the_run_began_elsewhere(
+    tmp_path, monkeypatch, arguments, expected
+):
+    monkeypatch.chdir(tmp_path)
+    Path("runs/gpt").mkdir(parents=True)
+    earlier = {"script": {"arguments": ["--save", "/old", "--save-interval", "9"]}}
+    Path("runs/gpt/config.yaml").write_text(yaml.safe_dump(earlier))
+    assert shared_run_dir(Script("gpt.py", tuple(arguments.split()), 0)) == Path(expected)

@@ -1,5 +1,6 @@
 """Which nodes launch a job of four. One of them is real, and the others register like it."""
 
+import socket
 from dataclasses import replace
 
 import pytest
@@ -89,6 +90,16 @@ def saved_run(job):
 def launched(membership):
     assert membership.end is None
     return [info.node for info in membership.node_infos]
+
+
+def test_node_joins_although_the_masters_name_does_not_resolve(nodes, monkeypatch):
+    def resolve(host, *args, plain=socket.getaddrinfo, **kwargs):
+        if host == "pending-pod":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return plain("127.0.0.1", *args, **kwargs)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert launched(nodes.meet([1, 0, 2, 3], peer="pending-pod")) == [0, 1, 2, 3]
 
 
 def test_new_run_starts_in_a_smaller_allocation_only_if_the_user_expects_one(nodes):
