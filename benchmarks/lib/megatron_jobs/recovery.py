@@ -4,7 +4,10 @@
 
 everstep, torchrun and nvidia-resiliency-ext's ft_launcher run the same script with the same flags
 on two ranks. The last rank is killed in the middle of a step, halfway between two checkpoints.
-everstep recovers in place and with megatron.recovery=restart, each with and without a spare.
+everstep runs with its defaults, apart from the burn-in, whose matmuls take a CPU a minute. Its
+other rows have a snapshot of every step, and recover in place or with megatron.recovery=restart,
+each with and without a spare.
+
 torchrun and ft_launcher poll their ranks every 50 ms, and restart them from the checkpoint. Each
 launcher is a real command, with all its imports. They take turns, so that a change of the machine's
 speed affects all alike.
@@ -40,7 +43,9 @@ from everstep.trainer.selftest.gpu_check.records import Recovery
 
 RANKS = 2
 LIMIT_SECONDS = 900.0
-WARM_SPARE, NO_SPARE = "everstep in place, warm spare", "everstep in place, no spare"
+DEFAULTS = "everstep with its defaults"
+WARM_SPARE = "everstep in place, warm spare"
+NO_SPARE = "everstep in place, no spare"
 PARTS = {
     "restart": "stopping, imports",
     "set_up": "setup, loading",
@@ -71,7 +76,7 @@ def compare(
                 recoveries.append(_measure(name, named[name], folder, save_interval, start_costs))
                 progress(f"{name}: {recoveries[-1].seconds:.1f} s{_what_was_kept(folder)}")
     console.print(_table(found, save_interval, start_costs))
-    in_place = {name: found.pop(name) for name in (WARM_SPARE, NO_SPARE) if name in found}
+    in_place = {name: found.pop(name) for name in (DEFAULTS, WARM_SPARE, NO_SPARE) if name in found}
     for (name, ours), (other, theirs) in product(in_place.items(), found.items()):
         seconds = _median(ours, "seconds")
         ratio = _median(theirs, "seconds") / seconds
@@ -84,12 +89,13 @@ def compare(
 def _launchers() -> dict[str, Launcher]:
     # A rank that waits for the spare's warm-up must not count as hung.
     patient = [f"health.progress_{it}_seconds={LIMIT_SECONDS}" for it in ("floor", "initial")]
-    # These tiny steps stand for long ones, and by default would get fewer snapshots than saves.
-    patient.append("megatron.max_snapshot_overhead=null")
-    restart = [*patient, "megatron.recovery=restart"]
+    # Long steps get a snapshot each, but these tiny ones by default get no more than the saves.
+    in_place = [*patient, "megatron.max_snapshot_overhead=null"]
+    restart = [*in_place, "megatron.recovery=restart"]
     named = {
-        WARM_SPARE: launchers.everstep(settings=[*patient, "megatron.warm_up=script"], spares=1),
-        NO_SPARE: launchers.everstep(settings=patient),
+        DEFAULTS: launchers.everstep(),
+        WARM_SPARE: launchers.everstep(settings=[*in_place, "megatron.warm_up=script"], spares=1),
+        NO_SPARE: launchers.everstep(settings=in_place),
         "everstep restart, cold spare": launchers.everstep(settings=restart, spares=1),
         "everstep restart, no spare": launchers.everstep(settings=restart),
         TORCHRUN.name: TORCHRUN,
