@@ -257,7 +257,7 @@ test-rest: setup-all
 # The suites of `make test-all` in .venv-conda.
 
 # These share no imports with the other jobs on Megatron's loop, whose suite would otherwise end last.
-UNSHARED_TESTS := $(addprefix tests/gpu/megatron_loop/,test_bridge.py test_verify.py)
+UNSHARED_TESTS := $(addprefix tests/gpu/megatron_loop/,test_bridge.py test_bridge_mimo.py test_verify.py)
 test-bridge-and-verify: conda-setup
 	$(call conda-pytest) $(UNSHARED_TESTS)
 

@@ -7,12 +7,12 @@ import yaml
 from tests.gpu.megatron_loop.bridge_jobs import EXACT, STOCK, run_recipe
 from tests.gpu.megatron_loop.jobs import check_in_place, kill
 
+pytestmark = pytest.mark.chaos
+
 DISTILL = "teacher=True"
 
 
-@pytest.mark.parametrize(
-    "more", ["", pytest.param("model.tensor_model_parallel_size=2", marks=pytest.mark.chaos)]
-)
+@pytest.mark.parametrize("more", ["", "model.tensor_model_parallel_size=2"])
 def test_a_snapshot_leads_to_the_bits_of_the_stock_run(stock, tmp_path, more):
     given = DISTILL, "train.global_batch_size=2 train.train_iters=4", more
     reference = stock(*given, ranks=2, **STOCK)
@@ -22,7 +22,6 @@ def test_a_snapshot_leads_to_the_bits_of_the_stock_run(stock, tmp_path, more):
     assert (plan["state_source"], plan["lost_steps"]) == ("peers", 0)
 
 
-@pytest.mark.chaos
 def test_without_a_spare_it_has_the_same_losses_on_fewer_replicas(stock, tmp_path):
     given = DISTILL, EXACT, "train.global_batch_size=3"
     reference = stock(*given, ranks=3, **STOCK)
@@ -35,7 +34,6 @@ def test_without_a_spare_it_has_the_same_losses_on_fewer_replicas(stock, tmp_pat
     torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
 
 
-@pytest.mark.chaos
 def test_the_dry_run_says_why_it_gets_no_guest(tmp_path):
     given = DISTILL, "model.tensor_model_parallel_size=2"
     run = run_recipe(tmp_path, *given, gpus=4, options="--dry-run").run

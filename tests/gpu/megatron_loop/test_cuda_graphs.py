@@ -16,9 +16,9 @@ SHORT = f"{FLAGS} {GRAPHS} --num-layers 2 --train-iters 6 --eval-iters 0"
 @pytest.mark.parametrize(
     "kind",
     [
-        pytest.param("full_iteration --optimizer-cuda-graph", id="full"),
+        pytest.param("full_iteration --optimizer-cuda-graph", id="full", marks=pytest.mark.chaos),
         pytest.param("transformer_engine --hidden-dropout 0.1", id="engine"),
-        "local",
+        pytest.param("local", marks=pytest.mark.chaos),
     ],
 )
 def test_ranks_with_captured_collectives_recover_in_place(stock, tmp_path, kind):
