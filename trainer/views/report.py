@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from base64 import b64encode
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from html import escape
+from html import escape, unescape
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
     RanksKeptEntry,
 )
+from everstep.elastic.protocol.journal.requests import UpdateRequestedEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.earlier_run import read_config
@@ -62,6 +63,11 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import STAGES, stage_times, what_was_kept
+from everstep.trainer.views.redaction import (
+    secrets_of_command,
+    secrets_of_environment,
+    without_secrets,
+)
 from everstep.trainer.views.spikes_text import batch_names, rollback_of
 from everstep.trainer.views.status import open_run, status_now
 from everstep.trainer.views.status_rows import protection_of
@@ -173,6 +179,8 @@ class _Run:
     """The last step of each spike that was not rolled back, by its first step."""
     torn: tuple[str, ...] = ()
     """The files whose last line is incomplete."""
+    secrets: set[str] = field(default_factory=secrets_of_environment)
+    """These include the secrets of all commands that the run has had, which errors may quote."""
 
     def add_save(self, save: CheckpointEntry) -> None:
         """Add a save, which no line of steps.jsonl has if a failure or the end followed it."""
@@ -243,7 +251,7 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Recoveries", _recoveries(stats.time_breakdown.recoveries, loop), NO_WORK),
         _section("Kept through recoveries", _kept(run.told)),
         _section("Plans", _plans(plans, is_megatrons) + drawings),
-        _configuration(run_dir, stats),
+        _configuration(run_dir, stats, run.secrets),
     ]
     title = escape(f"{status.job}: {status.condition}")
     return "\n".join(
@@ -251,14 +259,24 @@ def report(run_dir: Path, other: Path | None = None) -> str:
             '<!doctype html><html lang="en"><head><meta charset="utf-8">',
             '<meta name="viewport" content="width=device-width, initial-scale=1">',
             f"<title>{title}</title><style>{STYLE}</style></head><body>",
-            *filter(None, parts),
+            *(_redacted(part, run.secrets) for part in parts if part),
             "</body></html>\n",
         ]
     )
 
 
+def _redacted(html: str, secrets: set[str]) -> str:
+    """Remove the secrets from the text between the tags."""
+    pieces = re.split(r"(<[^>]*>)", html)
+    texts = [unescape(piece) for piece in pieces[::2]]
+    shown = without_secrets(texts, secrets)
+    pieces[::2] = map(escape, shown)
+    return html if shown == texts else "".join(pieces)
+
+
 def _read(run_dir: Path) -> _Run:
     run, reader = _Run(), open_run(run_dir)
+    run.secrets |= secrets_of_command(read_config(run_dir).get("script", {}).get("arguments", ()))
     for batch in reader.batches():
         # The report has no statistics of the last hour, so none are kept.
         run.stats.add_batch(batch, now=float("inf"))
@@ -269,6 +287,11 @@ def _read(run_dir: Path) -> _Run:
             run.told.append(batch)
             if isinstance(batch, CheckpointEntry):
                 run.add_save(batch)
+            elif isinstance(batch, RestartEntry) and batch.changed:
+                for arguments in batch.changed.get("script.arguments", ()):
+                    run.secrets |= secrets_of_command(arguments or ())
+        elif isinstance(batch, UpdateRequestedEntry):
+            run.secrets |= secrets_of_command(batch.arguments)
         elif isinstance(batch, RollbackEntry) or (
             isinstance(batch, AnomalyEntry) and batch.kind != AnomalyKind.USER_CODE
         ):
@@ -571,16 +594,18 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
     return "".join(drawn)
 
 
-def _configuration(run_dir: Path, stats: JobStats) -> str:
-    try:
-        content = (run_dir / "config.yaml").read_text(errors="replace")
-    except OSError:
+def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:
+    def shown(settings: Mapping[str, Any]) -> str:
+        # YAML may quote or fold a secret, after which it would not be found.
+        return escape(yaml.safe_dump(without_secrets(dict(settings), secrets), sort_keys=False))
+
+    config = read_config(run_dir)
+    if not config:
         return ""
-    if stats.loop == "megatron":
-        content = yaml.safe_dump(used_by_megatron(read_config(run_dir)), sort_keys=False)
-    text = f"<details><summary>config.yaml</summary><pre>{escape(content)}</pre></details>"
+    content = shown(used_by_megatron(config) if stats.loop == "megatron" else config)
+    text = f"<details><summary>config.yaml</summary><pre>{content}</pre></details>"
     if stats.updated:
-        updated = escape(yaml.safe_dump(dict(stats.updated), sort_keys=False))
+        updated = shown(stats.updated)
         text += f"<details open><summary>Changed by updates</summary><pre>{updated}</pre></details>"
     return f"<h2>Configuration</h2>{text}"
 

@@ -30,6 +30,7 @@ from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     line_of,
 )
+from everstep.trainer.views.redaction import secrets_of_command, without_secrets
 from everstep.trainer.views.status_rows import newest_step, status_rows
 
 if TYPE_CHECKING:
@@ -97,7 +98,8 @@ def read_store(config: RunConfig) -> JobStatus:
         async with open_store(config.store, Path(os.devnull)) as store:
             return await stored_status(store, config.job, HostClocks("").wall(), obstacles)
 
-    return asyncio.run(read())
+    secrets = secrets_of_command(config.script.arguments)
+    return without_secrets(asyncio.run(read()), secrets)
 
 
 def open_run(run_dir: Path) -> RunReader:
@@ -133,7 +135,10 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     # A node that fails to join a job that trains may leave a note too.
     is_down = status.condition in (*ENDED, Condition.SILENT, Condition.STARTING)
     why = why_not_started(run_dir) if is_down else ""
-    return replace(status, fewest_replicas=groups * together, not_started=why or None)
+    status = replace(status, fewest_replicas=groups * together, not_started=why or None)
+    secrets = secrets_of_command(config.get("script", {}).get("arguments", ()))
+    secrets |= secrets_of_command(stats.updated.get("script.arguments", ()))
+    return without_secrets(status, secrets)
 
 
 def json_of(status: JobStatus) -> str:

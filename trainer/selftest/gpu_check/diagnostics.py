@@ -17,6 +17,7 @@ import psutil
 import everstep
 from everstep.trainer.config.versions import installed_version
 from everstep.trainer.selftest.commands import log_tail
+from everstep.trainer.views.redaction import REDACTED, SECRET_NAME
 
 PACKAGES = re.compile(
     r"torch$|nvidia|transformer.engine|flash.attn|apex|(pytorch.)?triton|numpy|grpcio|protobuf"
@@ -24,13 +25,6 @@ PACKAGES = re.compile(
 )
 SETTINGS = ("CUDA_", "CUBLAS_", "CUDNN_", "NCCL_", "GLOO_", "TORCH_", "PYTORCH_", "NVTE_", "OMP_")
 """The prefixes of the environment variables that are reported."""
-SECRET_NAME = re.compile(
-    r"TOKEN(?!IZER)|SECRET|PASS|_PWD|CREDENTIAL|KEY|AUTH(?!OR)|COOKIE|WEBHOOK|_DSN|_PAT$|JWT", re.I
-)
-SHORTEST_SECRET = 6
-"""Shorter values are switches such as `1` or `false`, whose removal would garble the logs."""
-USER_IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)")
-REDACTED = "[redacted]"
 LOGS = ("log", "*.log", "journal.jsonl", "verify.json")
 LOG_BYTES, MOST_LOGS = 16_000, 40
 """Even if every check fails, the file must stay small enough to attach."""
@@ -75,31 +69,6 @@ def logs(folder: Path, entries: Iterable[Path]) -> dict[str, str]:
                 if text := log_tail(path, LOG_BYTES):
                     found[str(path.relative_to(folder))] = text
     return found
-
-
-def without_secrets(data: object) -> object:
-    """Remove passwords in URLs, and the values of secret variables, which a log may quote."""
-    # The end of a log may have only some lines of a private key.
-    secrets = {
-        line
-        for name, value in os.environ.items()
-        if SECRET_NAME.search(name)
-        for line in value.splitlines()
-        if len(line) >= SHORTEST_SECRET
-    }
-    return _redacted(data, sorted(secrets, key=len, reverse=True))
-
-
-def _redacted(data: object, secrets: list[str]) -> object:
-    if isinstance(data, dict):
-        return {key: _redacted(value, secrets) for key, value in data.items()}
-    if isinstance(data, list | tuple):
-        return [_redacted(item, secrets) for item in data]
-    if isinstance(data, str):
-        for secret in secrets:
-            data = data.replace(secret, REDACTED)
-        return USER_IN_URL.sub(REDACTED, data)
-    return data
 
 
 def _nvidia_smi(*arguments: str) -> list[str]:

@@ -22,6 +22,7 @@ from everstep.trainer.selftest.gpu_check.session import (
     Row,
     Verdict,
 )
+from everstep.trainer.views.redaction import secrets_of_environment, without_secrets
 
 
 class Results:
@@ -83,7 +84,8 @@ class Results:
             "skipped": [asdict(skip) for skip in skipped],
             "logs": self._logs,
         }
-        output.write_text(json.dumps(diagnostics.without_secrets(contents), indent=2) + "\n")
+        shown = without_secrets(contents, secrets_of_environment())
+        output.write_text(json.dumps(shown, indent=2) + "\n")
         print(f"The results are in {output}, for a bug report. All logs are in {self.folder}.")
         if self._is_interrupted:
             print("Interrupted. The remaining checks have not run.")

@@ -219,3 +219,41 @@ def test_the_command_refuses_what_it_cannot_read_or_write(tmp_path: Path) -> Non
     assert CliRunner().invoke(app, ["report", str(tmp_path / "run"), *output]).exit_code == 2
     output = ["--output", str(tmp_path / "page.html")]
     assert CliRunner().invoke(app, ["report", str(tmp_path / "run"), *output]).exit_code == 0
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--hub-token=hush-hush"],
+        ["--wandb-api-key", "it's <hush> & " * 20],
+        ["+logger.password=hush hush"],
+        ["--hub", '{"name": "x", "api_key": "hush-hush"}'],
+        ["--data", "https://me:hush@example.com/x?a=1&token=hush-hush"],
+        ["-c", "python train.py --secret 'hush hush' --lr 1"],
+        ["--header", "Authorization: Bearer hush-hush"],
+    ],
+)
+def test_report_and_status_hide_the_secrets_of_the_command(
+    tmp_path: Path, arguments: list[str]
+) -> None:
+    harmless = ["--moe-token-dispatcher-type", "alltoall", "--use-auth", "--max-tokens=1000000"]
+    ended = {"event": "finish", "at": 101.0, "outcome": "halted", "reason": " ".join(arguments)}
+    write(tmp_path, [{"event": "start", "at": 100.0}, ended], [])
+    settings = {"script": {"arguments": [*harmless, *arguments]}}
+    (tmp_path / "config.yaml").write_text(json.dumps(settings))
+    page = report(tmp_path)
+    assert all(word in page for word in harmless)
+    for text in page, CliRunner().invoke(app, ["status", str(tmp_path), "--json"]).output:
+        assert "[redacted]" in text and "hush" not in text
+
+
+def test_report_hides_the_secrets_of_earlier_commands_and_updates(tmp_path: Path) -> None:
+    journal: Entries = [
+        {"event": "start", "at": 100.0},
+        {"event": "update_requested", "at": 101.0, "arguments": ["--token", "hush<1>"]},
+        {"event": "restart", "at": 102.0, "changed": {"script.arguments": [["--key=hush-2"], []]}},
+        {"event": "finish", "at": 103.0, "outcome": "halted", "reason": "hush<1> or hush-2"},
+    ]
+    write(tmp_path, journal, [])
+    page = report(tmp_path)
+    assert "[redacted] or [redacted]" in page and "hush" not in page
