@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from uuid import uuid4
 
+from everstep.elastic.linux.readers import Readers
 from everstep.elastic.protocol.keys import settings_key
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import Store
@@ -23,6 +24,7 @@ class Code:
     archive: str
     """The path at which this process and its descendants can read the archive of the imported
     files. It is empty in a controller that only records the digests."""
+    readers: Readers = field(default_factory=Readers)
 
     def save(self, run_dir: Path) -> None:
         """Replace the archive in a run's directory; several processes may do so at once.
@@ -32,6 +34,7 @@ class Code:
         run_dir.mkdir(parents=True, exist_ok=True)
         partial = run_dir / f"{CODE_FILE}.{uuid4().hex}.partial"
         try:
+            self.readers.create(partial)
             shutil.copyfile(self.archive, partial)
             partial.replace(run_dir / CODE_FILE)
         finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from everstep.elastic.faults.injection import injected, take
@@ -12,7 +12,7 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.launch import requests
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
+from everstep.elastic.protocol.keys import PLANS, decode, encode, job_prefix, key_of, leader_key
 from everstep.elastic.protocol.messages import HandedIn, HealRequested, NewFault
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.threads import Threads
@@ -31,6 +31,9 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
     """
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
+        # The job might be unable to delete requests from a folder that a colleague has made.
+        with suppress(OSError):
+            (run.run_dir / requests.FOLDER).mkdir()
         return [*take(run.run_dir)], requests.waiting(run.run_dir)
 
     async def relay() -> None:
@@ -61,6 +64,16 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
     finally:
         for task in tasks:
             task.cancel()
+
+
+async def discard_stale_stops(run: RunSpec, store: Store) -> None:
+    """Delete the stop requests to an earlier launch, before this one has its first leader."""
+    has_met_again = run.restart is not None and run.restart.entry.reason
+    if run.is_launched or has_met_again or await store.get(leader_key(run.job)) is not None:
+        return
+    if not (await store.get_prefix(job_prefix(run.job) + PLANS)).values:
+        loop = asyncio.get_running_loop()
+        await loop.run_in_executor(Threads(), requests.discard_stops, run.run_dir)
 
 
 async def pass_injected(store: Store, job: str, add: Callable[[Fault], None]) -> None:

@@ -27,6 +27,9 @@ def hand_in(run_dir: Path, request: HandedIn) -> Path:
     # The timestamp only orders requests that are pending at the same time.
     partial = folder / f"{time.time_ns()}-{uuid4().hex}.partial"  # noqa: TID251
     partial.write_bytes(msgspec.json.encode(request))
+    # The job may be another user's, and must be able to read this whatever the sender's umask is.
+    with suppress(OSError):
+        partial.chmod(folder.stat().st_mode & 0o644)
     return partial.rename(partial.with_suffix(WAITS))
 
 

@@ -33,7 +33,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.broken_hosts import POD_UID, HostWatch
 from everstep.elastic.launch.init_process import init_duties
-from everstep.elastic.launch.injections import relayed
+from everstep.elastic.launch.injections import discard_stale_stops, relayed
 from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.joining import until_resumed
 from everstep.elastic.launch.kube_nodes import KubeNodes
@@ -109,6 +109,7 @@ async def serve_controller(
         await check_code(store, run, with_files=True)
         await check_settings(store, run)
         owners = await check_folders(store, run, with_files=True)
+        await discard_stale_stops(run, store)
         await tell_if_over(store, run.job, notify)
         clock = await join_clock(store, run.job)
         metrics = ProcessMetrics(run, run.metrics.port)

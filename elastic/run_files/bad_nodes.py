@@ -10,6 +10,7 @@ import fcntl
 import io
 import os
 import re
+import stat
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -89,7 +90,10 @@ def append_records(path: Path, records: Iterable[NodeRecord]) -> None:
         path.touch(exist_ok=False)
         # Whoever may write to the directory may append, whatever the first user's umask is.
         with suppress(PermissionError):
-            path.chmod(path.parent.stat().st_mode & 0o666)
+            folder = path.parent.stat()
+            if not folder.st_mode & stat.S_IWOTH and path.stat().st_gid != folder.st_gid:
+                os.chown(path, -1, folder.st_gid)
+            path.chmod(folder.st_mode & 0o666)
     # With O_CREAT, Linux would refuse another user's file in a sticky directory.
     with os.fdopen(os.open(path, os.O_RDWR | os.O_APPEND), "r+b") as file:
         # NFS needs a lock for appends from several hosts. Lustre needs none, and may have none.

@@ -183,10 +183,10 @@ def read_summary(run_dir: Path) -> dict[str, Any]:
 def open_file(path: Path) -> io.RawIOBase:
     """Open a file for a `LineFile` or for `replace_file`, and create its directory if needed."""
     try:
-        descriptor = os.open(path, _FLAGS, 0o644)
+        descriptor = os.open(path, _FLAGS, 0o666)
     except FileNotFoundError:
         path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(path, _FLAGS, 0o644)
+        descriptor = os.open(path, _FLAGS, 0o666)
     return io.FileIO(descriptor, "r+")
 
 

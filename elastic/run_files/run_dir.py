@@ -149,6 +149,9 @@ def write_missing(path: Path, inputs: Mapping[str, bytes], open_file: OpenFile =
     """Write the input files that are missing from the run directory. Raises OSError."""
     for name, content in inputs.items():
         if not (path / name).exists():
+            if name == CODE_FILE:
+                # Its sources may be private.
+                (path / f"{name}.partial").touch(0o600)
             replace_file(path / name, content, open_file)
 
 
@@ -159,7 +162,7 @@ def _lock(path: Path) -> int:
     """
     while True:
         # Child processes must not inherit the lock, because they may outlive the launcher.
-        lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if _is_at(lock, path / LOCK):

@@ -70,6 +70,8 @@ class EtcdMembers:
             basicConstraints = CA:TRUE
             subjectAltName = DNS:{SERVER_NAME},{names}
         """
+        # A launch that was killed at this point may have left another user's key.
+        self.key.unlink(missing_ok=True)
         self.key.touch(0o600)
         command = "openssl req -x509 -newkey rsa:2048 -nodes -days 3650 -config /dev/stdin"
         files = "-keyout", self.key, "-out", self.certificate

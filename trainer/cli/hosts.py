@@ -217,6 +217,8 @@ def stop(
 ) -> None:
     """Stop a job on one node or on several, so that it can be started again.
 
+    Anyone who may write the run directory can stop the job, even without the key of its etcd.
+
     If you start the controllers and agents yourself, also use this command before you restart a job
     that has ended, or whose processes were killed. It frees the job's name in etcd.
 
@@ -225,14 +227,14 @@ def stop(
     """
     from everstep.elastic.launch.stored_job import Unanswered
     from everstep.trainer.launch.roles import stop_job
-    from everstep.trainer.operations.stop import stop_local_job
+    from everstep.trainer.operations.stop import has_etcd_access, stop_through_directory
 
     loaded = load_running_job(run, overrides or [])
     try:
-        if loaded.store.kind == "etcd" and loaded.store.endpoints:
+        if has_etcd_access(run, loaded.store, typer.echo):
             stop_job(loaded, typer.echo, wait=wait, save=save)
         else:
-            stop_local_job(run, typer.echo, wait=wait, save=save)
+            stop_through_directory(run, typer.echo, wait=wait, save=save)
     except Unanswered as error:
         typer.echo(str(error), err=True)
         raise typer.Exit(ExitCode.UNANSWERED) from None

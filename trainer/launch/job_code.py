@@ -77,7 +77,7 @@ def final_code(
         kept = user_files.completed(kept, files, search_path, imports)
         kept = replace(kept, start=start or kept.start)
     path = snapshot.hold(kept)
-    return Code(kept.digests(), path)
+    return Code(kept.digests(), path, kept.readers)
 
 
 def join_allocation(run_dir: Path) -> None:

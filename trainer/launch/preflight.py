@@ -17,6 +17,7 @@ import os
 import re
 import resource
 import runpy
+import shlex
 import socket
 import ssl
 import tempfile
@@ -30,7 +31,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
-from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
+from everstep.elastic.run_files.run_dir import CODE_FILE, JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
@@ -161,14 +162,16 @@ def _directories(start: Start) -> Iterator[str]:
 def _files_of_the_run(start: Start) -> Iterator[str]:
     """Check that the files of an earlier run, perhaps another user's, are writable."""
     if start.whole or not start.nodes:
-        files = (start.run_dir / name for name in (JOURNAL, STEPS, LOCK, "logs"))
+        files = (start.run_dir / name for name in (JOURNAL, STEPS, LOCK, "logs", "requests"))
         read_only = [
             path.name for path in files if os.access(path, os.F_OK) and not os.access(path, os.W_OK)
         ]
         if read_only:
             yield (
                 f"--run-dir {start.run_dir}: This user may not write {', '.join(read_only)}. Ask "
-                "their owner to allow it (chmod -R g+w), or resume in a copy of the directory."
+                f"their owner to run `find {shlex.quote(str(start.run_dir.resolve()))} ! -type l "
+                f"! -name '*.key' ! -name {CODE_FILE} -exec chmod g+rwX {{}} +` and to launch "
+                "with umask 002, or resume in a copy of the directory."
             )
 
 

@@ -1,4 +1,4 @@
-"""`everstep stop` for a job on one machine, whose store only its own processes can reach."""
+"""`everstep stop` through the run directory, for a job whose store this user cannot access."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.launch.requests import FOLDER
 from everstep.elastic.launch.stored_job import ANSWER_SECONDS, Unanswered, over_message
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.run_files.job_stats import Condition
-from everstep.elastic.run_files.run_dir import INPUTS, Launcher, launcher_of
+from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, Launcher, launcher_of
 from everstep.trainer.operations.running_job import (
     LOOK_SECONDS,
     PROGRESS_SECONDS,
@@ -18,7 +20,28 @@ from everstep.trainer.operations.running_job import (
 )
 
 
-def stop_local_job(run: Path, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
+def has_etcd_access(run: Path, store: StoreConfig, notify: Callable[[str], None]) -> bool:
+    """Return whether the job has an etcd whose key or password this user can read.
+
+    Raises ValueError if they cannot, and `run` is a job file, which leaves no other way.
+    """
+    if not store.endpoints:
+        return False
+    from everstep.elastic.store.etcd_access import read_access
+
+    try:
+        read_access(store)
+    except ValueError as error:
+        if run.is_file() and not run.with_name(JOURNAL).exists():
+            raise ValueError(f"{error} Or give the job's run directory.") from None
+        notify("This user has no key or password for the job's etcd, so its directory is used.")
+        return False
+    return True
+
+
+def stop_through_directory(
+    run: Path, notify: Callable[[str], None], *, wait: bool, save: bool
+) -> None:
     """Stop the job of a run directory, or of its config.yaml, with a checkpoint if `save` is set.
 
     Raises ValueError if there is no such job, Unanswered if it does not end, and OSError.
@@ -40,10 +63,18 @@ def stop_local_job(run: Path, notify: Callable[[str], None], *, wait: bool, save
         notify(f"The job in {run_dir} has already ended ({over.condition}).")
         return
     launcher = launcher_of(run_dir)
+    if job.config.store.endpoints and not launcher.is_alive:
+        # A multi-node job takes no lock, so that may be from an earlier launch.
+        launcher = Launcher()
     if launcher.is_alive is False:
         raise ValueError(f"No job runs in {run_dir}: its launcher ({launcher.name}) is gone.")
     try:
         job.request(StopRequested.by_command(save=save))
+    except PermissionError:
+        raise ValueError(
+            f"This user may not write {run_dir / FOLDER}. Ask the job's owner to stop it, or to "
+            "allow that with chmod g+w."
+        ) from None
     except ValueError:
         if not job.is_over:
             raise _unanswered(launcher) from None
@@ -76,6 +107,8 @@ def _await_end(job: RunningJob, launcher: Launcher, notify: Callable[[str], None
 
 
 def _unanswered(launcher: Launcher) -> Unanswered:
+    if launcher == Launcher():
+        return Unanswered("The job has not ended. If it still runs, have its scheduler cancel it.")
     return Unanswered(
         f"The job has not ended. If its launcher ({launcher.name}) still runs, send it SIGTERM."
     )

@@ -37,6 +37,7 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.linux.readers import Readers
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.trainer.config.script import Script
 
@@ -92,6 +93,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     imports: tuple[Import, ...] = ()
     """The imports of that run which may be made before the script starts, on Megatron's loop."""
     start: Start = Start()
+    readers: Readers = Readers()
+    """Who else could read all of the files when the snapshot was completed."""
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""

@@ -22,6 +22,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from everstep.elastic.config.limits import MOST_SCRIPT_BYTES, LimitExceeded, read_limited
+from everstep.elastic.linux.readers import readers_of
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script.snapshot import Import, Snapshot, absolute
 
@@ -69,7 +70,8 @@ def completed(
     search = _Search(snapshot, [*search_path, snapshot.home])
     known = list(snapshot.imported.values())
     traced = sorted(filter(search.is_users, map(absolute, files)))
-    return replace(search.extended([*known, *traced], []), is_complete=True, imports=tuple(imports))
+    whole = search.extended([*known, *traced], [])
+    return replace(whole, is_complete=True, imports=tuple(imports), readers=readers_of(whole.files))
 
 
 class _Search:

@@ -22,8 +22,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from tempfile import NamedTemporaryFile
 from typing import Final
+from uuid import uuid4
 
 import numpy as np
 import numpy.typing as npt
@@ -173,14 +173,13 @@ class Documents:
         with suppress(OSError, ValueError):
             self._cache.mkdir(parents=True, exist_ok=True)
             # Other processes may write the same table, so each renames its own temporary file.
-            with NamedTemporaryFile(dir=self._cache, suffix=".part", delete=False) as file:
-                try:
+            unfinished = self._cache / f"{uuid4().hex}.part"
+            try:
+                with unfinished.open("wb") as file:
                     np.save(file, table)
-                    Path(file.name).chmod(0o644)
-                    Path(file.name).replace(path)
-                except BaseException:
-                    Path(file.name).unlink()
-                    raise
+                unfinished.replace(path)
+            finally:
+                unfinished.unlink(missing_ok=True)
             return _opened(path)
         return table
 

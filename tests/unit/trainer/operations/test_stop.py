@@ -1,4 +1,4 @@
-"""`everstep stop` for a job on one machine."""
+"""`everstep stop` through the run directory."""
 
 import json
 import shutil
@@ -8,7 +8,7 @@ from journals import complete
 
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, held
 from everstep.trainer.operations.running_job import RunningJob
-from everstep.trainer.operations.stop import stop_local_job
+from everstep.trainer.operations.stop import stop_through_directory
 
 CONFIG = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run/config.yaml"
 
@@ -27,5 +27,5 @@ def test_stop_does_not_wait_for_the_launcher_that_follows_at_once(tmp_path, monk
     monkeypatch.setattr(RunningJob, "request", end_and_launch_again)
     said = []
     with held(tmp_path):
-        stop_local_job(tmp_path, said.append, wait=True, save=True)
+        stop_through_directory(tmp_path, said.append, wait=True, save=True)
     assert "is over (saved" in said[-1]
