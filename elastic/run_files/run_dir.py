@@ -29,7 +29,7 @@ CODE_FILE = "code.zip"
 """The file with the saved copy of the user's code. Processes that join the job later run this copy.
 """
 BATCHES = "batches"
-PARTS = (*RECORDS, *CACHES, TRAINED, CODE_FILE, *INPUTS, BATCHES, "logs", "injected")
+PARTS = (*RECORDS, *CACHES, TRAINED, CODE_FILE, *INPUTS, BATCHES, "logs", "injected", "prometheus")
 LOCK = "launcher.lock"
 
 
