@@ -56,10 +56,10 @@ RUN: tuple[JournalEntry | StepLine, ...] = (
         throughput=1.0, alternatives=[], digest="", ep_groups=[4], ep_group_slots=4,
         snapshot_copies=2, guests=[],
     ),
-    {
-        "at": 2.0, "step": 0, "seconds": 1.0, "tokens": 1, "loss": 1.0, "grad_norm": 1.0,
+    *({
+        "at": 2.0 + step, "step": step, "seconds": 1.0, "tokens": 1, "loss": 1.0, "grad_norm": 1.0,
         "generation": 1, "flops": 1.0, "gpus": 4, "peak_flops": 1.0, "peak_memory_bytes": 1,
-    },
+    } for step in (0, 1)),
     CheckpointEntry(at=3.0, step=0, generation=1, bytes=1),
     SnapshotCostEntry(at=3.0, generation=1, step=0, buffers=3, overhead=0.01),
     StragglerEntry(at=3.0, device="node0/0", step=0, slowness=2.0, reason=""),

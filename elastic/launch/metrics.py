@@ -19,12 +19,14 @@ from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import on_stop_signals
 from everstep.elastic.metrics.scalar_log import ScalarLog
+from everstep.elastic.metrics.targets import write_target
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.cached_stats import read_stats
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
+from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.port import Store
 
@@ -74,13 +76,14 @@ class WaitingPage:
 
 
 class ProcessMetrics:
-    """The metrics of this process, which are served on `port` unless it is 0."""
+    """The metrics of the process `name`, which are served on `port` unless it is 0."""
 
-    def __init__(self, run: RunSpec, port: int) -> None:
+    def __init__(self, run: RunSpec, port: int, name: str = "controller0") -> None:
         self.job_is_over = False
         """Whether the job has ended. Callers set this so that Prometheus sees the end."""
         self._run = run
         self._port = port
+        self._name = name
         self._errors = ErrorLog(run.logs)
         self._job: JobMetrics | None = None
         if port:
@@ -174,11 +177,18 @@ class ProcessMetrics:
         page = ProcessPage(
             now, lambda: self.job_is_over, feed, leads or (lambda: False), agents, probe
         )
-        server = MetricsServer(self._run.metrics, self._port, page)
-        asking = None
+        run_dir = self._run.run_dir.absolute()
+        server = MetricsServer(self._run.metrics, self._port, page, str(run_dir))
+
+        async def list_target() -> None:
+            role = "agent" if leads is None else "controller"
+            args = run_dir, self._name, role, self._run.metrics.address, self._port
+            await asyncio.wrap_future(Threads().submit(write_target, *args))
+
+        side_jobs = [keep_running("Writing the target for Prometheus", list_target, self._run.logs)]
         if probe is not None:
-            probing = keep_running("Measuring the store's latency", probe.run, self._run.logs)
-            asking = asyncio.create_task(probing)
+            side_jobs += [keep_running("Measuring the store's latency", probe.run, self._run.logs)]
+        tasks = [asyncio.create_task(side_job) for side_job in side_jobs]
         if feed is not None:
             feed.start()
         try:
@@ -188,5 +198,5 @@ class ProcessMetrics:
                 await asyncio.to_thread(feed.finish)
             on_stop_signals(lambda _number: server.stop_waiting())
             await asyncio.to_thread(server.close, waits=self.job_is_over)
-            if asking is not None:
-                asking.cancel()
+            for task in tasks:
+                task.cancel()

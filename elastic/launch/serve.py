@@ -112,7 +112,7 @@ async def serve_controller(
         await discard_stale_stops(run, store)
         await tell_if_over(store, run.job, notify)
         clock = await join_clock(store, run.job)
-        metrics = ProcessMetrics(run, run.metrics.port)
+        metrics = ProcessMetrics(run, run.metrics.port, name)
         notices = NoticeSender(store, run.job)
 
         def listen(entry: JournalEntry | StepLine) -> None:
@@ -268,7 +268,7 @@ async def joined_agent(
     clock = await join_clock(store, run.job)
     async with Spawner(run.preload, run.logs / f"fork_server{node}.log") as spawner:
         agent = Agent(node_spec(run, node, host, clock, kube_node), store, spawner)
-        metrics = ProcessMetrics(run, run.metrics.agent_port)
+        metrics = ProcessMetrics(run, run.metrics.agent_port, f"agent{node}")
         async with metrics.served(clock.now, agents=[agent], store=store):
             yield agent, metrics
 

@@ -40,6 +40,8 @@ def incident_families(stats: JobStats, now: float) -> Iterator[Metric]:
     text = "Whether `everstep stop` or Ctrl-C has ended the job (1) or not (0)."
     yield gauge("stopped_by_user", text, was_stopped_by_user(status))
     attention = attention_for(status, now)
+    text = "Whether the job trains (1) or not (0), with the condition that `everstep status` shows."
+    yield gauges("training", text, "condition", {status.condition: attention.is_training})
     text = (
         "Always 1. The labels say whether somebody must act (none, soon or now), and what "
         "`everstep status` advises."

@@ -18,6 +18,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry, RestartEntry, TookOverEntry
+from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.journal.recovery import (
     InPlaceFailedEntry,
     PlanEntry,
@@ -70,6 +71,8 @@ class JobCounts:
         default_factory=lambda: {state: Durations(PHASE_BOUNDS) for state in RECOVERING}
     )
     degrees: set[int] = field(default_factory=set)
+    newest_step_seconds: float | None = None
+    _newest_step: tuple[int, int, float] = (-1, -1, 0.0)
     _known: set[str] = field(default_factory=set)
     _rolls_back: bool = False
     _highest: int = -1
@@ -91,12 +94,21 @@ class JobCounts:
         self._recovered = len(time_breakdown.recoveries)
 
     def _count_step(self, line: StepLine) -> None:
+        self._time_step(line["generation"], line["step"], line["at"])
         # A repeated step counts once, because the next leader may not find its earlier line.
         if line["step"] > self._highest:
             self._highest = line["step"]
             self.steps.add(line["seconds"])
             self.counted["tokens"] += line["tokens"]
             self._block(line["step"], line.get("save_seconds", 0.0))
+
+    def _time_step(self, generation: int, step: int, at: float) -> None:
+        """Time the steps since the last one that was heard of, unless a recovery lies between."""
+        last_generation, last_step, last_at = self._newest_step
+        if at > last_at:
+            self._newest_step = generation, step, at
+            if generation == last_generation and step > last_step:
+                self.newest_step_seconds = (at - last_at) / (step - last_step)
 
     def _block(self, step: int, seconds: float) -> None:
         """Count a step's wait for a save once, although its line and the journal both report it."""
@@ -107,6 +119,8 @@ class JobCounts:
     def _count(self, entry: JournalEntry) -> None:
         counted = self.counted
         match entry:
+            case TrainedNotice():
+                self._time_step(entry.generation, entry.step, entry.at)
             case RestartEntry():
                 # Failure ids may be reused after a restart.
                 self._known.clear()

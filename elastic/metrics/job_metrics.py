@@ -129,6 +129,10 @@ class JobMetrics:
             text = "Gradient norm of the latest committed step, before clipping."
             yield gauge("gradient_norm", text, _number(line["grad_norm"]))
             yield from _speed(line)
+        progress = self._stats.recent.progress(None)
+        if progress and progress.tokens_per_second:
+            text = "Tokens per second in the recent committed steps, as `everstep status` shows it."
+            yield gauge("tokens_per_second", text, progress.tokens_per_second)
 
     def _newest_step(self) -> Iterator[Metric]:
         """Yield the gauges that also advance between two snapshots."""
@@ -143,6 +147,9 @@ class JobMetrics:
         if line is not None:
             text = "Mean training loss of the latest finished step, committed or not."
             yield gauge("trained_loss", text, _number(line["loss"]))
+        if seconds := self._counts.newest_step_seconds:
+            text = "Seconds of the latest finished step, with any save or validation before it."
+            yield gauge("trained_step_seconds", text, seconds)
 
     def _checkpoints(self, now: float) -> Iterator[Metric]:
         sees_saves = self._stats.started_at and self._stats.sees_steps

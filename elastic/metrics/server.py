@@ -17,6 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from socketserver import TCPServer, ThreadingMixIn
 from typing import Any, Protocol, runtime_checkable
+from urllib.parse import parse_qs
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 from wsgiref.types import StartResponse, WSGIEnvironment
 
@@ -52,15 +53,23 @@ class Replaceable(Protocol):
 class MetricsServer:
     """The HTTP server for a process's metrics. Raises OSError if it cannot listen on `port`."""
 
-    def __init__(self, config: MetricsConfig, port: int, page: Page) -> None:
+    def __init__(self, config: MetricsConfig, port: int, page: Page, run: str = "") -> None:
         registry = CollectorRegistry(auto_describe=False)
         registry.register(_Series(page))
         ProcessCollector(registry=registry)
         self._metrics = make_wsgi_app(registry)
         self._page = page
+        self._run = run
         self._readers = _Readers()
         server = _Server6 if ":" in config.address else _Server
-        self._server = make_server(config.address, port, self._answer, server, _Handler)
+        try:
+            self._server = make_server(config.address, port, self._answer, server, _Handler)
+        except OSError as error:
+            setting = "metrics.agent_port" if port == config.agent_port else "metrics.port"
+            raise OSError(
+                f"{setting}: Nothing can listen on port {port} of metrics.address {config.address} "
+                f"({error.strerror}). Give each controller and agent on a host a port of its own."
+            ) from error
         if config.cert is not None:
             context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=config.client_ca)
             assert config.key is not None
@@ -89,7 +98,10 @@ class MetricsServer:
         self._readers.forget()
 
     def _answer(self, environ: WSGIEnvironment, start: StartResponse) -> Iterable[bytes]:
+        wanted = parse_qs(environ["QUERY_STRING"]).get("run")
         match environ["PATH_INFO"]:
+            case "/metrics" if self._run and wanted and wanted != [self._run]:
+                status, text = "410 Gone", "Another run has this port now."
             case "/metrics":
                 began = time.monotonic()
                 yield from self._metrics(environ, start)

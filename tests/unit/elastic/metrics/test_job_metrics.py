@@ -16,7 +16,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
 from everstep.elastic.metrics.job_metrics import JobMetrics
-from everstep.elastic.protocol.journal.notices import FilesWaitNotice
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice, TrainedNotice
 from everstep.elastic.run_files.status import job_status
 
 Entries = list[dict[str, Any]]
@@ -112,6 +112,7 @@ def test_the_figures_are_those_of_the_entries() -> None:
     found = series_of(fed([*BEGUN, *LOST]))
     assert value(found, "step") == 8
     assert value(found, "tokens_total") == 900
+    assert value(found, "tokens_per_second") == 100
     assert value(found, "last_commit_timestamp_seconds") == 112.6
     assert value(found, "phase", phase="running") == 1
     assert value(found, "failures_total", kind="process_exit", severity="transient") == 1
@@ -130,6 +131,24 @@ def test_the_figures_are_those_of_the_entries() -> None:
     assert value(found, "tokens_per_second_per_gpu") == 12.5
     assert value(found, "flops_per_second_per_gpu") == pytest.approx(12_500)
     assert value(found, "peak_memory_bytes") == 4096
+
+
+def test_the_step_time_advances_between_snapshots_and_leaves_out_recoveries() -> None:
+    def trained(number: int, at: float, generation: int = 1) -> TrainedNotice:
+        return TrainedNotice(
+            at=at, generation=generation, step=number, loss=1.0, grad_norm=1.0, learning_rate=1.0
+        )
+
+    metrics = fed(BEGUN)
+    for news, seconds in (
+        (trained(5, 118.0), 11),
+        (trained(8, 154.0), 12),
+        (typed(step(5, 118.0)), 12),
+        (trained(6, 180.0, generation=2), 12),
+        (typed(step(7, 193.0, generation=2)), 13),
+    ):
+        metrics.add(news)
+        assert value(series_of(metrics), "trained_step_seconds") == seconds
 
 
 def test_a_failure_that_is_reported_twice_counts_once() -> None:

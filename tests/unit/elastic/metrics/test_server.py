@@ -140,3 +140,11 @@ def test_a_certificate_that_is_replaced_is_used_once_it_is_whole(tmp_path: Path)
         assert get(server, "/healthz", new) == (200, "ok\n")
         with pytest.raises(URLError, match="certificate verify failed"):
             get(server, "/healthz", old)
+
+
+@pytest.mark.parametrize("setting", ["port", "agent_port"])
+def test_a_port_in_use_is_named_with_its_setting(setting: str) -> None:
+    with serving(Page()) as first:
+        config = HERE.model_copy(update={setting: first.port})
+        with pytest.raises(OSError, match=rf"^metrics.{setting}: .* {first.port} .*already in use"):
+            MetricsServer(config, first.port, Page())

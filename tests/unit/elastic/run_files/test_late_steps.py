@@ -225,6 +225,7 @@ def test_an_uncommitted_step_changes_only_its_own_metrics() -> None:
     assert dict(found[1] - found[0]) == {
         "everstep_trained_step": FIRST + 30,
         "everstep_trained_loss": 1.25,
+        "everstep_trained_step_seconds": 10.0,
         "everstep_trained_timestamp_seconds": 1345.0,
     }
 
