@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from deploy.queries import BAD_ENDS, JOB, Jobs, quoted
+from deploy.queries import BAD_ENDS, JOB, ONE_INCIDENT, Jobs, looked_up, quoted
 
 RECOVERING = "quiescing|rebuilding|resharding|resuming"
 WAITING = "everstep_waiting_for_agents"
@@ -152,34 +152,37 @@ def _incidents(jobs: Jobs) -> Iterator[Alert]:
         """Query the last ten minutes' incidents. Older versions of everstep have other series."""
         known = jobs.series("everstep_attention")
         return (
-            f"time() - max by ({JOB}, host, gpu, iteration, kind, line) (\n"
-            f"  {incidents} or (({older}) unless on ({JOB}) {known})) < 600"
+            f"time() - (max by ({ONE_INCIDENT}) ({incidents})\n"
+            f"  or (max by ({JOB}, line) ({older}) unless on ({JOB}) {known})) < 600"
         )
 
-    incidents = "everstep_incident_timestamp_seconds"
+    incidents = "everstep:incident_timestamp_seconds"
     hang, failures, failure = (
         jobs.series(f"everstep_{name}_timestamp_seconds")
         for name in ("last_hang", "recent_failure", "last_failure")
     )
     # By now, the job may need something for another reason than this incident.
     advice = quoted(*_ADVICE[:2], "Action for the job as a whole")
+    line = looked_up(incidents, ONE_INCIDENT, "topk(1, %[1]s)", "{{ .Labels.line }}")
+    description = "{{ $labels.line }}" + line + advice
+    # The first sign of an incident may come from a bystander, such as a rank that lost its peer.
+    until_cause_is_known = "1m"
     on_host = "{{ with $labels.host }} on {{ . }}{{ end }}"
     yield Alert(
         "EverstepHang",
         recent(jobs.series(incidents, 'kind=~"hang|mismatch"'), hang),
-        "0m",
+        until_cause_is_known,
         "warning",
         "{{ $labels.job }} had a hang" + on_host,
-        "{{ $labels.line }}" + advice,
+        description,
     )
     yield Alert(
         "EverstepFailure",
         recent(jobs.series(incidents), f"{failures} or {failure}"),
-        # The `line` label is complete only once the job has recovered.
-        "1m",
+        until_cause_is_known,
         "info",
         "{{ $labels.job }} had a failure" + on_host,
-        "{{ $labels.line }}" + advice,
+        description,
     )
 
 

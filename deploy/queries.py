@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 JOB = "cluster, namespace, job"
 """The labels that identify a job. A Prometheus server need not have all of them."""
+ONE_INCIDENT = f"{JOB}, host, gpu, iteration, kind"
+"""The labels that identify an incident. Its `line` grows until the job has recovered."""
 BAD_ENDS = "halted|failed|resume_to_disambiguate|failed_on_result_validation"
 ENDS = f"completed|saved|interrupted|{BAD_ENDS}"
 _MATCHER = re.compile(r"""(\w+)\s*[=!~]+\s*(["'`])(?:\\.|(?!\2).)*\2""")
@@ -80,11 +82,18 @@ def quoted(series: str, label: str, title: str, window: str = "5m") -> str:
     As a label of the alert itself, a changing text would restart its `for` and notify again. The
     query looks back over `window`, because a job's series end with its processes.
     """
-    names = JOB.split(", ")
-    selected = f"{series}{{{', '.join(f'{name}=%q' for name in names)}}}"
     newest = f"topk(1, %[1]s or on () max_over_time((0 * %[1]s + time())[{window}:10s]))"
+    text = f"{{{{ with .Labels.{label} }}}}\n{title}: {{{{ . }}}}{{{{ end }}}}"
+    return looked_up(series, JOB, newest, text)
+
+
+def looked_up(series: str, labels: str, query: str, text: str) -> str:
+    """Return a template that expands `text` for each result of `query`.
+
+    In the query, %[1]s stands for the `series` that have the same `labels` as the alert.
+    """
+    names = labels.split(", ")
+    selected = f"{series}{{{', '.join(f'{name}=%q' for name in names)}}}"
     values = " ".join(f"$labels.{name}" for name in names)
-    return (
-        f'{{{{ range printf "{selected}" {values} | printf "{newest}" | query }}}}'
-        f"{{{{ with .Labels.{label} }}}}\n{title}: {{{{ . }}}}{{{{ end }}}}{{{{ end }}}}"
-    )
+    results = f'printf "{selected}" {values} | printf "{query}" | query'
+    return f"{{{{ range {results} }}}}{text}{{{{ end }}}}"

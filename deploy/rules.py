@@ -20,7 +20,7 @@ from typing import Any
 import yaml
 
 from deploy.alerts import WAITING, Alert, Thresholds, alerts
-from deploy.queries import JOB, Jobs
+from deploy.queries import JOB, ONE_INCIDENT, Jobs
 from everstep.elastic.snapshots.pace import COSTLY_SECONDS_AT_RISK
 
 COUNTERS = {
@@ -52,6 +52,8 @@ def recording_rules(jobs: Jobs) -> Iterator[tuple[str, str]]:
     before = jobs.value("everstep:stopped_by_user", window="1d")
     stopped = _latest(jobs.series("everstep_stopped_by_user"), JOB)
     yield "everstep:stopped_by_user", f"{stopped}\n  or ({before} and {jobs.value(WAITING)})"
+    yield _kept(jobs, "incident_timestamp_seconds", f"{ONE_INCIDENT}, line")
+    yield _kept(jobs, "attention", f"{JOB}, urgency, advice")
     for name, labels in COUNTERS.items():
         by, series = f"{JOB}, {labels}" if labels else JOB, jobs.series(f"everstep_{name}")
         # The old leader's last value is kept for five minutes, in case the new one starts lower.
@@ -79,6 +81,24 @@ def recording_rules(jobs: Jobs) -> Iterator[tuple[str, str]]:
 def _latest(series: str, by: str) -> str:
     """Query a gauge on any host, including a final value that came and went between evaluations."""
     return f"max by ({by}) ({series}) or max by ({by}) (last_over_time({series}[5m]))"
+
+
+def _kept(jobs: Jobs, name: str, by: str) -> tuple[str, str]:
+    """Return a rule that keeps the series of a job's last scrape for a day.
+
+    That bridges a change of leader or a requeue. `last_over_time` alone would also bring back every
+    earlier text in their labels.
+    """
+    series = jobs.series(f"everstep_{name}")
+    # The final scrape may have come and gone between two evaluations.
+    seen_at = f"max by ({by}) (max_over_time(timestamp({series})[2m:5s]))"
+    newest = f"{seen_at} == on ({JOB}) group_left max by ({JOB}) ({seen_at})"
+    return f"everstep:{name}", (
+        f"(max by ({by}) (last_over_time({series}[2m])) and ({newest}))\n"
+        f"  or on ({JOB}) (max by ({by}) ({jobs.series(f'everstep:{name}')})\n"
+        f"    and on ({JOB}) {jobs.value('everstep:phase', window='1d')}\n"
+        f"    unless on ({JOB}) {jobs.series('everstep_attention')})"
+    )
 
 
 def rule_file(jobs: Jobs, limits: Thresholds, runbook_url: str = "") -> str:

@@ -29,6 +29,9 @@ inhibit_rules:
   - source_matchers: [alertname=~"EverstepNotStepping|EverstepFilesNotWritten"]
     target_matchers: [alertname="EverstepSnapshotOld"]
     equal: [cluster, namespace, job]
+  - source_matchers: [alertname="EverstepHang"]
+    target_matchers: [alertname="EverstepFailure"]
+    equal: [cluster, namespace, job, host, gpu, iteration, kind, line]
 
 receivers:
   - name: now

@@ -424,16 +424,16 @@ tests:
     interval: 1m
     input_series:
       - {series: 'everstep_attention{job="fires"}', values: '1x20'}
-      - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="hang", line="node1/2"}', values: '500x20'}
+      - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="hang", gpu="node1/2", line="hung"}', values: '500x20'}
       - {series: 'everstep_incident_timestamp_seconds{job="fires", kind="xid", line="node0/1"}', values: '500x20'}
       - {series: 'everstep_last_hang_timestamp_seconds{job="fires", line="the same hang"}', values: '500x20'}
       - {series: 'everstep_last_hang_timestamp_seconds{job="older", line="node1/2"}', values: '500x20'}
       - {series: 'everstep_last_hang_timestamp_seconds{job="nearly", line="node1/2"}', values: '100x20'}
     promql_expr_test:
-      - expr: sum by (job, line) (ALERTS{alertstate="firing", alertname="EverstepHang"})
+      - expr: sum by (job, gpu, line) (ALERTS{alertstate="firing", alertname="EverstepHang"})
         eval_time: 12m
         exp_samples:
-          - {labels: '{job="fires", line="node1/2"}', value: 1}
+          - {labels: '{job="fires", gpu="node1/2"}', value: 1}
           - {labels: '{job="older", line="node1/2"}', value: 1}
 
   - name: EverstepFailure

@@ -121,7 +121,7 @@ def test_panels_metrics_log_and_report_agree_with_the_status(job, tmp_path):
         for container in job.kubelet.containers(("run1-controller", "run1-agent"))
     ]
     with scraping(tmp_path, targets) as prometheus:
-        assert check_panels(prometheus, job.printed_status, WAIT_SECONDS)["Step"] > 0
+        assert check_panels(prometheus, job.printed_status, WAIT_SECONDS)["Iteration"] > 1
         incident = job.printed_status()["incidents"][-1]
         labels = f'host="{incident["host"]}", line="{incident["line"]}"'
         series = f"everstep_incident_timestamp_seconds{{{labels}}}"

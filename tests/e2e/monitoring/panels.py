@@ -13,10 +13,10 @@ from tests.e2e.monitoring.servers import Prometheus
 
 Status = dict[str, Any]
 Values = dict[str, float | None]
-PANELS = {panel.title: panel for board in BOARDS for row in board.rows.values() for panel in row}
+PANELS = {panel.title: panel for board in BOARDS for panel in board.panels}
 LAG_SECONDS = 3.0
 """The controller reads the run's files once a second, and Prometheus scrapes it as often."""
-AGES = "Checkpoint age", "Snapshot age", "Time since the last step"
+AGES = "Checkpoint age", "Snapshot age", "Since the last iteration"
 
 
 def check_panels(
@@ -59,32 +59,33 @@ def _expected(status: Status) -> Values:
     silence, protection = _now() - status["last_commit_at"], status["protection"]
     newest = status["trained"] or {"step": status["step"], "at": status["last_commit_at"]}
     values = {
-        "Step": newest["step"],
-        "Generation": status["generation"],
+        "Training": status["attention"]["is_training"],
+        "Iteration": newest["step"] + 1,
         "Goodput, last hour": status["goodput_last_hour"],
-        "Time since the last step": _now() - newest["at"],
-        "Missing workers": len(status["vacant"]),
-        "Replicas by TP degree": len(status["degrees"]),
-        "Leading controllers": 1,
+        "Since the last iteration": _now() - newest["at"],
+        "Tokens per second": status["progress"]["tokens_per_second"],
+        "GPUs missing": len(status["vacant"]),
         "Level of protection": protection and list(Level).index(protection["level"]) + 1,
         "Snapshot copies": status["snapshot_copies"],
         "Snapshot cost": status["snapshot_overhead"],
-        "Snapshots in host memory": status["snapshot_buffers"],
     }
     if status["checkpoint"] is not None:
         values["Checkpoint age"] = status["checkpoint_age_seconds"]
     if status["snapshot_copies"]:
         values["Snapshot age"] = silence
-        values["Steps between snapshots"] = status["snapshot_interval"]
-    if status["guests"]:
-        values["Reduced replicas (guests)"] = len(status["guests"])
+        values["Iterations between snapshots"] = status["snapshot_interval"]
     return values
+
+
+def query_of(title: str) -> str:
+    """Return a panel's first query, for all jobs."""
+    query, *_ = PANELS[title].queries.values()
+    return filled(query.replace("JOB", JOB))
 
 
 def _shown(prometheus: Prometheus, title: str, at: float) -> float | None:
     """Return the sum of the series of a panel's first query, or None if it has none."""
-    query, *_ = PANELS[title].queries.values()
-    series = prometheus.query(filled(query.replace("JOB", JOB)), at)
+    series = prometheus.query(query_of(title), at)
     return sum(float(each["value"][1]) for each in series) if series else None
 
 

@@ -136,12 +136,17 @@ class Prometheus:
 
 @contextlib.contextmanager
 def scraping(
-    folder: Path, targets: Sequence[str], rules: Path = RULES, alertmanager: int | None = None
+    folder: Path,
+    targets: Sequence[str],
+    rules: Path = RULES,
+    alertmanager: int | None = None,
+    run_dir: Path | None = None,
 ) -> Iterator[Prometheus]:
-    """Prometheus reads the `targets` of one job every second. They need not exist yet."""
+    """Prometheus reads the `targets` of one job every second, or those that `run_dir` lists."""
     prometheus = Prometheus(free_ports(1)[0], folder / "targets.json")
     prometheus.scrape(targets)
-    files = {"files": [str(prometheus.targets_file)], "refresh_interval": "1s"}
+    listed = run_dir / "prometheus/*.json" if run_dir else prometheus.targets_file
+    files = {"files": [str(listed)], "refresh_interval": "1s"}
     managers = [f"{HERE}:{alertmanager}"] if alertmanager else []
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},

@@ -162,17 +162,8 @@ def test_prometheus_sees_one_job_whatever_is_lost(tmp_path: Path, endpoint: str)
         for alert in alerts(Jobs(), Thresholds()):
             prometheus.query(alert.expression, last_commit)
         print(f"{len(asked)} expressions run, {len(empty)} empty: {empty}")
-        # A job on CPUs has no peak memory of GPUs, and only Megatron's loop has the others.
-        absent = (
-            "everstep_bans",
-            "peak_memory",
-            "guest",
-            "snapshot",
-            "protection",
-            "recovered",
-            "in_place",
-            "warm",
-        )
+        # Only Megatron's loop has these.
+        absent = "snapshot", "protection"
         assert [each for each in empty if not any(name in each for name in absent)] == []
         # That one fires if the job lasts another minute.
         alerted = {each for each in received.alerts if each[0] != "EverstepFailure"}

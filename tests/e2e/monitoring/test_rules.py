@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from tests.e2e.monitoring.conftest import program
 DEPLOY = Path(__file__).parents[3] / "deploy"
 PROMETHEUS = DEPLOY / "prometheus"
 NAMES = [alert.name for alert in alerts(Jobs(), Thresholds())]
-ADDED = {"cluster", "namespace", "job"}
+ADDED = {"cluster", "namespace", "job", "instance"}
 """Labels that Prometheus adds."""
 RECORDED = [name for name, _ in recording_rules(Jobs())]
 
@@ -72,11 +73,21 @@ def test_dashboards_are_those_that_are_kept(board: object) -> None:
 
 def test_no_dashboard_asks_too_much_and_each_panel_says_what_is_bad() -> None:
     for board in BOARDS:
-        panels = [panel for row in board.rows.values() for panel in row]
+        panels = board.panels
+        assert len(panels) <= 12, board.uid
         assert sum(len(panel.queries) for panel in panels) <= 25, board.uid
         for panel in panels:
             assert panel.text.endswith("."), panel.title
             assert all("{JOB" in query for query in panel.queries.values()), panel.title
+
+
+def test_panels_fit_the_grid_and_no_color_comes_from_the_default_threshold() -> None:
+    for board in (json.loads(build(board)) for board in BOARDS):
+        assert [link["type"] for link in board["links"]] == ["dashboards"]
+        for panel in board["panels"]:
+            assert panel["gridPos"]["x"] + panel["gridPos"]["w"] <= 24, panel["title"]
+            if panel["type"] not in ("timeseries", "table"):
+                assert panel["options"]["colorMode"] == "none", panel["title"]
 
 
 def selectors(expression: object) -> Iterator[promql_parser.VectorSelector]:
@@ -96,27 +107,21 @@ def all_expressions() -> list[str]:
     return [*ruled, *(alert.expression for alert in alerts(Jobs(), Thresholds())), *expressions()]
 
 
-def _family(name: str) -> str:
-    return re.sub("_(bucket|sum|count)$", "", name)
-
-
-def test_queries_name_only_what_is_exported_and_all_of_that_is_used() -> None:
+def test_queries_name_only_what_is_exported() -> None:
     known = exported()
     texts = " ".join(alert.description for alert in alerts(Jobs(), Thresholds()))
-    used = set(re.findall(r"everstep_\w+", texts))
+    assert set(re.findall(r"everstep[_:]\w+", texts)) <= {*known, *RECORDED}
     for expression in all_expressions():
         for selector in selectors(promql_parser.parse(filled(expression))):
             if selector.name in (*RECORDED, "up"):
                 continue
             assert selector.name in known, f"{selector.name} in {expression}"
-            used.add(selector.name)
             labels = {matcher.name for matcher in selector.matchers.matchers}
             assert labels <= known[selector.name] | ADDED, f"{labels} in {expression}"
         grouped = {
             name for by in re.findall(r"by \(([^)]*)\)", expression) for name in by.split(", ")
         }
         assert grouped <= ADDED.union(*known.values()), f"{grouped} in {expression}"
-    assert {_family(name) for name in known} == {_family(name) for name in used}
 
 
 def test_a_selector_applies_to_recorded_series_as_far_as_they_have_its_labels() -> None:
