@@ -109,7 +109,7 @@ def exit_code_18(it):
 
 def exit_codes_of_failures(it):
     """**A job that fails exits with 2 if it cannot start, or else with 3**, where torchrun exits
-    with 1. It [may try more often](failures.md#when-a-failure-repeats) before that."""
+    with 1. It [may try more often](recovery.md#when-a-failure-repeats) before that."""
     return it.kind == "exit code" and it.theirs == 1 and it.ours in (2, 3) and it.start.fails
 
 
