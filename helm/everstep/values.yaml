@@ -81,7 +81,8 @@ controller:
   resources:
     requests: {cpu: "1", memory: 1Gi}
     limits: {memory: 4Gi}
-  # -- Node selector of the controller pods.
+  # -- Node selector of the controller pods, the upgrade hook and `helm test`. They pull the
+  # training image, so their nodes need its CPU architecture and the disk space.
   nodeSelector: {}
   # -- Tolerations of the controller pods.
   tolerations: []
@@ -160,7 +161,8 @@ etcd:
   image: gcr.io/etcd-development/etcd:v3.6.14
   # -- Storage size of each bundled etcd member.
   size: 8Gi
-  # -- Storage class of the bundled etcd. Choose a fast disk.
+  # -- Storage class of the bundled etcd. Choose a fast disk. If empty, the cluster needs a default
+  # class, which EKS lacks.
   storageClass: ""
   # -- Node selector of the bundled etcd pods.
   nodeSelector: {}

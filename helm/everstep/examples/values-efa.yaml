@@ -17,7 +17,15 @@ pods:
   # RDMA locks memory. IPC_LOCK lifts the memlock limit, but only for root.
   user: 0
   group: 0
+etcd:
+  # Since 1.30, EKS has no default StorageClass. gp2 needs the EBS CSI driver.
+  storageClass: gp2
+controller:
+  # Controllers pull the training image too. Choose CPU nodes instead if their disks can hold it.
+  nodeSelector: {node.kubernetes.io/instance-type: p5.48xlarge}
+  tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
 agent:
+  tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
   nodeSelector: {node.kubernetes.io/instance-type: p5.48xlarge}
   # EFA traffic cannot leave its zone.
   topologyKey: topology.kubernetes.io/zone

@@ -49,6 +49,9 @@ WARNING: The agents run as user {{ $user }}, but added capabilities, such as IPC
 {{- if ne $user $other }}
 WARNING: The agents run as user {{ $user }} and the controllers as {{ $other }}, but they write to the same directories. Use pods.user for both.
 {{- end -}}
+{{- if and (or $pod.spec.nodeSelector ($pod.spec.affinity).nodeAffinity) (not (or $controller.spec.nodeSelector $controller.spec.affinity)) }}
+WARNING: The agents select their nodes, but the controllers pull the same image onto any node. Set controller.nodeSelector to nodes with its CPU architecture and enough disk space.
+{{- end -}}
 {{- $job := include "everstep.job" . | fromYaml -}}
 {{- $attached := pick ($pod.metadata.annotations | default dict) "k8s.v1.cni.cncf.io/networks" "networking.gke.io/interfaces" -}}
 {{- $isNamed := or $job.cluster.network $job.cluster.snapshot_network -}}

@@ -69,6 +69,7 @@ def test_a_value_that_would_be_ignored_is_rejected(changes: Values, message: str
     ("changes", "message"),
     [
         ({"agent": {"queue": "a"}}, "agent.queue has no effect"),
+        ({"agent": {"nodeSelector": {"pool": "grace"}}}, "Set controller.nodeSelector"),
         ({"agent": {"hostNetwork": True}}, "networkPolicy.enabled has no effect"),
         ({"runDirectory": {"size": "2Ti"}}, "existing claim team-data"),
         ({"runDirectory": {"path": "/run"}}, "run directory is /data/everstep/run1"),
@@ -105,3 +106,16 @@ def test_the_upgrade_hook_has_the_cloud_identity_that_mounts_the_volumes() -> No
     identity = {"eks.amazonaws.com/role-arn": "training"}
     found = objects(merged(MEGATRON, {"pods": {"serviceAccountAnnotations": identity}}))
     assert find(found, "ServiceAccount", "-upgrade")["metadata"]["annotations"] == identity
+
+
+def test_the_eks_example_needs_no_default_storage_class_and_no_large_cpu_node() -> None:
+    values = example("values-efa")
+    found = objects(values)
+    (claim,) = find(found, "StatefulSet", "-etcd")["spec"]["volumeClaimTemplates"]
+    assert claim["spec"]["storageClassName"] == "gp2"
+    for pod in (
+        find(found, "Deployment", "-controller")["spec"]["template"],
+        find(found, "Pod", "-status"),
+    ):
+        assert pod["spec"]["nodeSelector"] == values["agent"]["nodeSelector"]
+        assert pod["spec"]["tolerations"] == values["agent"]["tolerations"]

@@ -11,6 +11,10 @@ spec:
   automountServiceAccountToken: false
   {{- include "everstep.podSecurity" . | nindent 2 }}
   {{- include "everstep.pullSecrets" . | nindent 2 }}
+  {{- /* Not every node can run the training image. */}}
+  {{- with pick (include "everstep.controllerPod" . | fromYaml).spec "nodeSelector" "tolerations" "affinity" }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
   containers:
     - name: status
       image: {{ include "everstep.image" . }}

@@ -12,6 +12,8 @@ To change the settings or the image, stop the job, upgrade the release, and rest
   helm upgrade run1 ...
   kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
 
+If etcd's pods stay Pending, the cluster may have no default StorageClass. Uninstall, and set etcd.storageClass.
+
 Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
 # agents.yaml
 apiVersion: v1

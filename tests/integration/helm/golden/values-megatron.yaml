@@ -14,6 +14,8 @@ To follow failures, plans and recoveries:
 To change flags or the image, edit the values and run `helm upgrade`. If it fails, this says why:
   kubectl -n prod logs -f --tail=100 -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=upgrade
 
+If etcd's pods stay Pending, the cluster may have no default StorageClass. Uninstall, and set etcd.storageClass.
+
 Uninstalling the release keeps the PersistentVolumeClaim team-data and its checkpoints.
 # agents.yaml
 apiVersion: v1
@@ -764,7 +766,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-5afa9962
+  name: run1-upgrade-a0e0ab83
   labels:
     helm.sh/chart: everstep-0.7.0
     app.kubernetes.io/version: "0.7.0"
@@ -808,7 +810,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=a13fa4fafbf00ecb5e6ac2b7744d0b70da08f819e75f5cd8a8eed7b72dc7c626
+        - --checksum=17270ce5530e1c2689b68fd34608d55a7d6dc81940332d49b7092c0d4d45a93f
         command:
         - everstep
         - upgrade

@@ -13,6 +13,8 @@ To change the settings or the image, stop the job, upgrade the release, and rest
   helm upgrade run1 ...
   kubectl -n prod delete pod -l app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
 
+If etcd's pods stay Pending, the cluster may have no default StorageClass. Uninstall, and set etcd.storageClass.
+
 Uninstalling the release keeps the PersistentVolumeClaim run1-run and its checkpoints.
 # agents.yaml
 apiVersion: batch/v1
@@ -27,7 +29,7 @@ metadata:
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: b3ff1a19d89d16c0c07003e93ea6941479b82fdafffba38e95540afc37acc190
+    everstep/pods: fcde2b3cbdce30813b842bafea167e69dedfca72c2a174e03b4bf29411fe6630
 spec:
   completionMode: Indexed
   completions: 17
