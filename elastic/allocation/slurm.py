@@ -45,6 +45,7 @@ accepted by Slurm before 24.11."""
 REPORTED = "everstep: "
 """The prefix of the drain reason that a job sets in Slurm. The job keeps using the node's other
 GPUs."""
+COMMANDS = ("scontrol", "scancel", "sinfo", "squeue")
 COMMAND_SECONDS = 20.0
 SHELLS = ("sh", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "busybox")
 BUSY = ("allocated", "mixed", "completing", "planned")
@@ -109,11 +110,17 @@ def node_states() -> dict[str, SlurmNode] | None:
 
 
 def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each missing Slurm option that the job needs to survive failures.
+    """Yield a warning for each missing option or command that the job needs to survive failures.
 
     Slurm does not report these options, so this function searches the batch script and srun's
     command line. It must run on the node that runs srun.
     """
+    if missing := [command for command in COMMANDS if shutil.which(command) is None]:
+        yield (
+            f"PATH lacks Slurm's {', '.join(missing)}. The job may not get nodes back, notice "
+            "drains, or requeue after losing its first node. See "
+            "docs/slurm-reference.md#slurms-commands-in-a-container."
+        )
     job = environment["SLURM_JOB_ID"]
     script = _ask("scontrol", "write", "batch_script", job, "-")
     if script and not re.search(r"^#SBATCH.*\s(--no-kill|-k)(\s|$)", script, re.M):

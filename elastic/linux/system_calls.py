@@ -7,6 +7,7 @@ conda-forge builds Python against an old glibc, so its Python has neither `os.pi
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import signal
 import sys
@@ -20,9 +21,17 @@ MFD_CLOEXEC = 1
 
 def pidfd_open(pid: int) -> int:
     """Return a file descriptor that becomes readable when the process exits. Raises OSError."""
-    if hasattr(os, "pidfd_open"):
-        return os.pidfd_open(pid)
-    return call("syscall", PIDFD_OPEN, pid, 0)
+    try:
+        if hasattr(os, "pidfd_open"):
+            return os.pidfd_open(pid)
+        return call("syscall", PIDFD_OPEN, pid, 0)
+    except OSError as error:
+        if error.errno in (errno.ENOSYS, errno.EPERM):
+            error.strerror = (
+                "everstep needs the system call pidfd_open. Use Linux 5.3 or newer, and in a "
+                "container, a seccomp profile that allows the call."
+            )
+        raise
 
 
 def memfd_create(name: str) -> int:

@@ -31,6 +31,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
+from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.run_files.run_dir import CODE_FILE, JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
@@ -67,6 +68,15 @@ class Start:
 def missing(start: Start) -> list[str]:
     """Run all preflight checks on this machine, and return the problems, each with its remedy."""
     return [problem for check in CHECKS for problem in check(start)]
+
+
+def _kernel(start: Start) -> Iterator[str]:
+    if not start.nodes:
+        return
+    try:
+        os.close(pidfd_open(os.getpid()))
+    except OSError as error:
+        yield str(error.strerror)
 
 
 def _packages(start: Start) -> Iterator[str]:
@@ -365,6 +375,7 @@ def _hardware_rules(start: Start) -> Iterator[str]:
 
 
 CHECKS: Final[tuple[Callable[[Start], Iterator[str]], ...]] = (
+    _kernel,
     _packages,
     _recurrent_kernels,
     _accelerators,

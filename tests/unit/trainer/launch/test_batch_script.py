@@ -83,7 +83,15 @@ def test_changes_are_made_after_the_requeue_has_signaled_the_script(start):
 
 def test_a_script_of_the_users_own_is_warned_of_oom_kill_step(monkeypatch):
     monkeypatch.setattr(slurm, "_ask", lambda *_: None)
+    monkeypatch.setattr(slurm, "COMMANDS", ())
     step = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}
     assert not [*slurm.missing_options(step | {"SLURM_OOM_KILL_STEP": "0"})]
     (warning,) = slurm.missing_options(step | {"SLURM_OOM_KILL_STEP": "1"})
     assert "--oom-kill-step=0" in warning
+
+
+def test_a_container_without_slurms_commands_is_warned(tmp_path, monkeypatch):
+    (tmp_path / "sinfo").touch(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (warning,) = slurm.missing_options({"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"})
+    assert "lacks Slurm's scontrol, scancel, squeue." in warning

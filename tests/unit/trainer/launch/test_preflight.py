@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import resource
 import subprocess
 import sys
@@ -222,3 +224,14 @@ def test_a_checkpoint_location_is_tried(tmp_path: Path) -> None:
     off = ("checkpoint.location=/proc/ckpt", "checkpoint.every_seconds=null")
     assert missing(job(tmp_path / "run", *off)) == []
     assert [each.name for each in tmp_path.iterdir()] == ["file"]
+
+
+def test_a_kernel_without_pidfd_open_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unknown(_pid: int) -> int:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    monkeypatch.setattr(os, "pidfd_open", unknown, raising=False)
+    (problem,) = missing(job(tmp_path))
+    assert "pidfd_open. Use Linux 5.3 or newer" in problem
