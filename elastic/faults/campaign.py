@@ -101,13 +101,13 @@ LACKS = {
     "replicas": f"{LOSES_STATE}there is no second copy of the state",
     "nodes": f"{LOSES_STATE}every node holds state that no other node has",
     "majority": f"{LOSES_STATE}a repair needs three copies of the state and sdc.every_steps",
-    "tensor": "needs parallel.tensor above 1",
-    "reruns": "needs rerun.mode: validate_results, or one-GPU replicas on Megatron's loop",
+    "tensor": "needs tensor parallelism",
+    "reruns": "needs one-GPU replicas (on the frozen loop, rerun.mode: validate_results)",
     "saves": "needs --save",
     "scratch": "needs checkpoint.local.directory",
-    "processes": "needs everstep run with store.kind: etcd",
-    "store": "needs everstep run with a private etcd",
-    "network": "needs everstep run with a private etcd and faults.partitions",
+    "processes": "needs a job on one machine with store.kind: etcd",
+    "store": "needs a job on one machine with a private etcd",
+    "network": "needs a job on one machine with a private etcd and faults.partitions",
 }
 """For each precondition, the reason why a fault kind is skipped in a job that does not meet it."""
 

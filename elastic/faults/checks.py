@@ -122,7 +122,7 @@ def _outside_shape(
 def _outside_run(fault: Fault, steps: int) -> Iterable[str]:
     start, heal = fault.at_step, fault.heal_at_step
     if start is not None and start >= steps:
-        yield f"at_step: The run never reaches step {start}. Use a step from 0 to {steps - 1}."
+        yield f"at_step: The run ends before {start}, counted from 0. Use 0 to {steps - 1}."
         return
     if not heal or (start or 0) < heal < steps:
         return

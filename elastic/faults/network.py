@@ -132,7 +132,7 @@ def check_network() -> None:
         raise NetworkRefused(
             "A partition needs network namespaces with a bridge and virtual interfaces, but this "
             f"process may not create them ({tried.stderr.strip()}). Run as root, or use "
-            "`unshare --map-root-user everstep run ...`."
+            "`unshare --map-root-user everstep ...`."
         )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
@@ -128,6 +129,9 @@ def build(
 
     If the command is interrupted, rerun it to resume from the work in PREFIX.parts. The output is
     the same for any number of workers.
+
+    On the frozen loop, set data.kind=megatron, data.path=PREFIX, and model.vocab_size to the number
+    of IDs that `everstep data inspect` shows.
     """
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeElapsedColumn
 
@@ -139,7 +143,7 @@ def build(
     if kind not in (None, *FORMATS):
         refuse(f"--format {kind}: There is no such format. Choose from: {', '.join(FORMATS)}.")
     if too_long != TooLong.refuse and seq_length is None:
-        refuse(f"--too-long {too_long} needs --seq-length. Give the job's train.seq_length.")
+        refuse(f"--too-long {too_long} needs --seq-length. Give the job's sequence length.")
     rules = Rules(
         *(tokenizer, key, append_eod or eod is not None, skip_broken, eod, kind),
         *(chat_template, seq_length, too_long.value),
@@ -177,10 +181,18 @@ def build(
             f"Each document ends with token ID {record.end_of_document}. Use --eod to choose "
             "another token."
         )
-    typer.echo(
-        f"To train on this dataset, use: --set data.kind=megatron --set data.path={out} --set "
-        f"model.vocab_size={record.vocabulary}"
-    )
+    if is_chat:
+        typer.echo("pretrain_gpt.py ignores the marks, and computes a loss on all tokens.")
+    flags = ["--data-path", str(out), *_tokenizer_flags(record.tokenizer, record.vocabulary)]
+    typer.echo(f"To train on this dataset, pass Megatron: {shlex.join(flags)}")
+
+
+def _tokenizer_flags(tokenizer: str, vocabulary: int) -> list[str]:
+    kind, _, model = tokenizer.partition(":")
+    if kind == "hf" and not Path(model).is_file():
+        return ["--tokenizer-type", "HuggingFaceTokenizer", "--tokenizer-model", model]
+    # Megatron cannot load the others, but needs only their size to train on token IDs.
+    return ["--tokenizer-type", "NullTokenizer", "--vocab-size", str(vocabulary)]
 
 
 @app.command(rich_help_panel=FROZEN)

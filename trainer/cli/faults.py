@@ -59,18 +59,22 @@ def inject(
     phase: Annotated[
         str | None,
         typer.Option(
-            help="The phase of the step in which the fault fires, such as forward, backward, "
+            help="The phase of the iteration in which the fault fires, such as forward, backward, "
             "grad_sync, vote or optimizer."
         ),
     ] = None,
     at_step: Annotated[
-        int | None, typer.Option(help="The step in which the fault fires. By default it fires now.")
+        int | None,
+        typer.Option(
+            help="Fire once this many iterations are done, so 20 means in iteration 21. By default "
+            "the fault fires now."
+        ),
     ] = None,
     heal_at_step: Annotated[
         int | None,
         typer.Option(
-            help="The step at which the GPU becomes healthy again, or 0 for immediately. By "
-            "default it never does."
+            help="Make the GPU healthy again once this many iterations are done, or immediately "
+            "with 0. By default it stays faulty."
         ),
     ] = None,
     arg: Annotated[
@@ -124,7 +128,7 @@ def inject(
     with refusing(ValueError, OSError):
         job = _job_that_allows_faults(run_dir, yes=yes)
         typer.echo(
-            f"Sending the fault to job {job.config.job}, which is in step {job.step}.", err=True
+            f"Sending the fault to job {job.config.job}, which is in {job.step_name}.", err=True
         )
         number = job.inject(entry | when | {"args": args})
     typer.echo(f"The job accepted fault {number}. Follow it with `everstep status {run_dir}`.")
@@ -186,14 +190,14 @@ def chaos(
     """Inject random faults one after another, and report how the job detected and survived each.
 
     Each kind is drawn once before any repeats. Kinds that the job cannot survive by design are
-    skipped, such as the loss of a node in a job with a single expert-parallel group. A bitflip
-    fires in a step in which replicas are compared. A job that already lacks GPUs gets faults too.
-    Ctrl-C stops the command and prints the report so far.
+    skipped, such as the loss of a node in a job with a single expert-parallel group. A job that
+    already lacks GPUs gets faults too. Ctrl-C stops the command and prints the report so far.
 
     The exit code is 1 if a fault was not detected, a committed step was lost, a process was left
     running, or the job did not recover. It is 2 if the command was refused.
 
-    On the frozen loop, a job gets faults only while it has all its GPUs.
+    On the frozen loop, a job gets faults only while it has all its GPUs. A bitflip fires in a step
+    in which replicas are compared.
     """
     from everstep.elastic.faults.campaign import PRESETS
     from everstep.trainer.launch.loops import loop_of

@@ -307,7 +307,7 @@ def slurm(
     if (spares := loaded.cluster.spare_devices) > (used := loaded.parallel.devices):
         typer.echo(
             f"WARNING: The job uses {used} of {used + spares} devices, and the others are idle "
-            "spares. Raise parallel.replicas, or ask for fewer nodes.",
+            "spares. Write the job file for more GPUs, or ask for fewer nodes.",
             err=True,
         )
     if not submit:

@@ -21,7 +21,7 @@ def profile(
         Path, typer.Argument(help="The directory of a running job.", show_default=False)
     ],
     steps: Annotated[
-        int, typer.Option(min=1, max=MOST_STEPS, help="The number of steps to record.")
+        int, typer.Option(min=1, max=MOST_STEPS, help="The number of iterations to record.")
     ] = 3,
     rank: Annotated[
         list[str] | None,
@@ -47,6 +47,8 @@ def profile(
     `RUN_DIR/logs/profile-STEP-ID/rank-N.pt.trace.json.gz`, which Perfetto opens. If the hosts do
     not share the run directory, run the command on the leading controller's host. It prints
     HOST:PATH for traces on other hosts.
+
+    STEP and torch's labels count from 0, so `ProfilerStep#20` is iteration 21.
 
     Profiling does not change the losses. Training pauses while torch exports the trace, which may
     take health.progress_initial_seconds per three iterations before the rank counts as hung.

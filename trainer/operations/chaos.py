@@ -144,7 +144,7 @@ class Campaign:
         self._active = job.stats.active
         heals_at = entry.get("heal_at_step", 0)
         if max(heals_at, entry.get("at_step", job.step)) + 2 * LEARNED >= job.config.train.steps:
-            self.ended = "the job has too few steps left (raise train.steps)"
+            self.ended = "the job is too close to its end (make it train longer)"
             self.has_failed = not self.history
             return False
         injected = InjectedFault(name, entry, devices)
@@ -192,7 +192,7 @@ class Campaign:
                 self.ended = f"the job is {stats.condition}: {stats.reason}"
                 self.has_failed = stats.condition not in (Condition.COMPLETED, Condition.SAVED)
                 return False
-            self.say(f"Waiting in step {job.step}. The job is {stats.condition}.")
+            self.say(f"Waiting in {job.step_name}. The job is {stats.condition}.")
         return True
 
     def report(self) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from everstep.elastic.protocol.journal.job import ProfileEntry
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.time_breakdown import LATE_STEPS
-from everstep.health.formatting import counted
+from everstep.health.formatting import counted, step_name, step_noun, step_number
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.status import status_now
@@ -60,6 +60,7 @@ class ProfileProgress:
 
     def __init__(self, job: RunningJob, seconds: float) -> None:
         self._job, self._seconds, self._began = job, seconds, time.monotonic()
+        self._loop = job.config.script.loop
         self._ranks: dict[int, ProfileEntry] = {}
         """The newest entry of each rank."""
 
@@ -67,7 +68,8 @@ class ProfileProgress:
         """Send the profile request, and wait until each chosen rank has a trace or has failed."""
 
         self._request, self._job.listener = request, self._listen
-        what = f"{counted(request.steps, 'step')} of {counted(len(request.ranks), 'rank')}"
+        steps = counted(request.steps, step_noun(self._loop))
+        what = f"{steps} of {counted(len(request.ranks), 'rank')}"
         typer.echo(f"Asking job {self._job.config.job} for a trace of {what}.", err=True)
         self._job.request(request)
         for rank in request.ranks:
@@ -93,7 +95,7 @@ class ProfileProgress:
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
             status = status_now(job.stats, job.run_dir)
             states = Counter(trace.state for trace in self._ranks.values())
-            how = f"The job is {status.condition} in step {job.step}."
+            how = f"The job is {status.condition} in {job.step_name}."
             how += "".join(f" Ranks {state}: {count}." for state, count in states.items())
             if job.is_over:
                 how = f"The job ended first. {outcome_line(status.condition, status.reason)}"
@@ -117,7 +119,7 @@ class ProfileProgress:
             return
         states = {trace.state for trace in self._ranks.values()}
         if entry.state == "recording" and states <= {"waiting", "starting"}:
-            typer.echo(f"Recording {_steps(entry)}.", err=True)
+            typer.echo(f"Recording {_steps(entry, self._loop)}.", err=True)
         self._ranks[entry.rank] = entry
 
     def _is_done(self) -> bool:
@@ -142,9 +144,8 @@ class ProfileProgress:
         problems: dict[str, list[str]] = {}
         for rank, trace in sorted(self._ranks.items()):
             if trace.state == "written":
-                typer.echo(
-                    f"rank {rank} ({trace.member}), {_steps(trace)}: {self._location(trace)}"
-                )
+                steps = _steps(trace, self._loop)
+                typer.echo(f"rank {rank} ({trace.member}), {steps}: {self._location(trace)}")
             if trace.problem:
                 what = (
                     "WARNING about the trace" if trace.state == "written" else "There is no trace"
@@ -172,6 +173,8 @@ class ProfileProgress:
         return f"{written.host}:{written.path} (not visible here; copy it from that host)"
 
 
-def _steps(entry: ProfileEntry) -> str:
-    first, last = entry.first_step, entry.first_step + entry.steps - 1
-    return f"steps {first} to {last}" if last > first else f"step {first}"
+def _steps(entry: ProfileEntry, loop: str) -> str:
+    if entry.steps <= 1:
+        return step_name(entry.first_step, loop)
+    first = step_number(entry.first_step, loop)
+    return f"{step_noun(loop)}s {first} to {first + entry.steps - 1}"

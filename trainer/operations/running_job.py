@@ -22,6 +22,7 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.run_dir import LOCK
+from everstep.health.formatting import step_name
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.views.status import open_run
@@ -76,6 +77,11 @@ class RunningJob:
     def step(self) -> int:
         """The number of the step that the job is computing."""
         return self.stats.reached + 1
+
+    @property
+    def step_name(self) -> str:
+        """That step as the job's own log names it, such as "iteration 21"."""
+        return step_name(self.step, self.config.script.loop)
 
     def require_steps(self, command: str) -> None:
         """Raise ValueError if everstep does not see the steps that `command` would wait for."""
@@ -137,7 +143,8 @@ class RunningJob:
         ):
             if step is not None and step <= self.step:
                 raise ValueError(
-                    f"{name} {step}: The job is already in step {self.step}. Give a later step."
+                    f"{name} {step}: The job is already in {self.step_name}. "
+                    f"Give a number above {self.step}."
                 )
         needs = "store" if fault.target == ComponentTarget(Component.STORE) else "processes"
         needs = "network" if fault.kind == "partition" else needs

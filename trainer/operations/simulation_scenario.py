@@ -138,7 +138,7 @@ def scenario_of(
     )
     if problem := why_not(scenario, Policy.RESTART):
         raise ValueError(
-            f"The job does not fit, because {problem}. Raise that limit or parallel.pipeline."
+            f"The job does not fit, because {problem}. Raise that limit or the PP size."
         )
     return scenario
 

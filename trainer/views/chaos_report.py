@@ -33,7 +33,7 @@ def notes(report: dict[str, Any], overrides: Sequence[str]) -> Iterator[str]:
     if report["ended"]:
         yield f"The campaign ended early, because {report['ended'].removesuffix('.')}."
     yield (
-        "# To repeat these faults, save the lines below as FILE, and run: everstep run CONFIG "
+        "# To repeat these faults, save the lines below as FILE, and start the job with: "
         f"--faults FILE --set {' --set '.join(overrides)}"
     )
     for entry in report["faults"]:

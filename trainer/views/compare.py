@@ -27,6 +27,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,7 @@ from rich.text import Text
 from everstep.elastic.config.differences import differing
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
+from everstep.health.formatting import step_name, step_noun
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,8 @@ class Comparison:
     """The first step whose batch starts at a different sample or has a different size."""
     from_step: int | None = None
     """The first step of the run that started later, if earlier steps were not compared."""
+    loop: str = "everstep"
+    """The training loop of the first run, whose log decides how steps are named."""
 
     @property
     def equal(self) -> bool:
@@ -158,6 +162,7 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         settings=dict(differing(config_a, config_b)) if config_a and config_b else None,
         first_batch_step=_first(same_batch),
         from_step=from_step,
+        loop=config_a.get("script", {}).get("loop", "everstep"),
     )
 
 
@@ -198,27 +203,31 @@ def render(found: Comparison) -> Table:
         "must match",
         title="The runs are equal" if found.equal else "The runs differ",
     )
+    noun = step_noun(found.loop)
+    name = partial(step_name, loop=found.loop)
     counts = f"{found.steps_a} and {found.steps_b}"
     if found.from_step is not None:
-        counts += f", compared from step {found.from_step}, where one run began"
+        counts += f", compared from {name(found.from_step)}, where one run began"
     if found.first_missing_step is not None:
-        counts += f", only one run has step {found.first_missing_step}"
-    table.add_row("committed steps", counts, "yes")
-    table.add_row("samples", _since(found.first_sample_step), "yes")
+        counts += f", only one run has {name(found.first_missing_step)}"
+    table.add_row(f"committed {noun}s", counts, "yes")
+    table.add_row("samples", _since(found.first_sample_step, found.loop), "yes")
     if found.first_batch_step is not None:
-        paired = "so steps are matched by their samples"
-        table.add_row("batches", f"{_since(found.first_batch_step)}, {paired}", "no")
+        paired = f"so {noun}s are matched by their samples"
+        table.add_row("batches", f"{_since(found.first_batch_step, found.loop)}, {paired}", "no")
     if found.max_loss_step is None:
-        loss = "no step has a finite loss in both runs"
+        loss = f"no {noun} has a finite loss in both runs"
     else:
-        loss = f"largest difference {found.max_loss_difference:.3g} at step {found.max_loss_step}"
+        loss = f"largest difference {found.max_loss_difference:.3g} at {name(found.max_loss_step)}"
     if found.first_loss_step is not None:
-        loss += f", first above {found.tolerance:.3g} at step {found.first_loss_step}"
+        loss += f", first above {found.tolerance:.3g} at {name(found.first_loss_step)}"
     if found.first_nan_step is not None:
-        loss += f", NaN in only one run at step {found.first_nan_step}"
+        loss += f", NaN in only one run at {name(found.first_nan_step)}"
     table.add_row("loss", loss, "yes")
-    weights = _since(found.first_weights_step) if found.weights_compared else "no digests"
-    table.add_row(f"weights ({found.weights_compared} steps)", weights, "no")
+    weights = (
+        _since(found.first_weights_step, found.loop) if found.weights_compared else "no digests"
+    )
+    table.add_row(f"weights ({found.weights_compared} {noun}s)", weights, "no")
     table.add_row("outcome", f"{found.outcome_a} and {found.outcome_b}", "no")
     changed = "\n".join(f"{name}: {a} and {b}" for name, (a, b) in (found.settings or {}).items())
     settings = "a config.yaml is missing" if found.settings is None else changed or "the same"
@@ -226,8 +235,8 @@ def render(found: Comparison) -> Table:
     return table
 
 
-def _since(step: int | None) -> str:
-    return "the same" if step is None else f"different, first at step {step}"
+def _since(step: int | None, loop: str) -> str:
+    return "the same" if step is None else f"different, first at {step_name(step, loop)}"
 
 
 def _first(agreement: Mapping[int, bool]) -> int | None:

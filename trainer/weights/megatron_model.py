@@ -57,7 +57,8 @@ def saved_settings(folder: Path) -> dict[str, Any]:
     if not settings.get("num_layers"):
         raise ModelRefused(
             f"{folder} has neither Megatron's arguments nor a run_config.yaml that describes its "
-            "model. Define the model in a job file, and set checkpoint.initial to megatron:FOLDER."
+            "model. Give a checkpoint that Megatron-LM or Megatron Bridge saved. On the frozen "
+            "loop, a job file can load it with checkpoint.initial: megatron:FOLDER."
         )
     return settings
 

@@ -32,7 +32,7 @@ def test_faults_are_injected_into_a_job_that_runs(tmp_path):
             "sigkill --yes": "Give one of --slot",
             "sigkill --yes --slot 1.5": "has no index 5",
             "melt --yes --slot 1.0": "must be one of sigkill",
-            "sigkill --yes --slot 1.0 --at-step 1": "Give a later step",
+            "sigkill --yes --slot 1.0 --at-step 1": "Give a number above",
             "sigkill --yes --component controller": "store.kind: etcd",
         }.items():
             refused = call("inject", words)

@@ -49,7 +49,8 @@ def test_ranks_are_profiled_without_a_restart_and_a_gpu_is_returned(stock, tmp_p
     def use():
         try:
             trains_with(2)
-            check_traces(running.run_dir, call(running, "profile --rank 1"), ranks=[1], steps=3)
+            output = call(running, "profile --rank 1")
+            check_traces(running.run_dir, output, [1], steps=3, noun="iterations", counted_from=1)
             traced = len(running.steps())
             until(lambda: len(running.steps()) > traced + 3)
             assert len(running.entries("plan")) == 1

@@ -377,7 +377,7 @@ def test_unreadable_files_are_named(read: Reader, tmp_path: Path) -> None:
             r"target.stage: The run has no index 1\. Use one from 0 to 0",
         ),
         (fault(target=NodeTarget(3)), r"target.node: The run has no index 3\. Use one from 0 to 2"),
-        (fault(at_step=10), r"at_step: The run never reaches step 10\. Use a step from 0 to 9"),
+        (fault(at_step=10), r"at_step: The run ends before 10, counted from 0\. Use 0 to 9"),
         (
             fault(heal_at_step=3),
             r"heal_at_step: Step 3 is not after at_step \(3\)\. Use a step from 4 to 9, or use 0 ",

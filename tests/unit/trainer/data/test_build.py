@@ -215,3 +215,22 @@ def test_odd_lines_of_json(tmp_path: Path) -> None:
         [*b"?x", 256],
         [*b"b", 256],
     ]
+
+
+@pytest.mark.parametrize(
+    ("tokenizer", "flags"),
+    [
+        ("byte", "NullTokenizer --vocab-size 257"),
+        ("hf:{}", "HuggingFaceTokenizer --tokenizer-model {}"),
+        ("{}/tokenizer.json", "NullTokenizer --vocab-size 2"),
+    ],
+)
+def test_a_build_ends_with_megatrons_flags(tmp_path: Path, tokenizer: str, flags: str) -> None:
+    (tmp_path / "tokenizer.json").write_text(
+        '{"model": {"type": "BPE", "vocab": {"a": 0, "b": 1}, "merges": []}}'
+    )
+    (tmp_path / "some.txt").write_text("ab")
+    out = tmp_path / "my set"
+    command = ["data", "build", f"{tmp_path}/some.txt", f"--out={out}", "--workers=1"]
+    built = CliRunner().invoke(app, [*command, "--tokenizer", tokenizer.format(tmp_path)])
+    assert built.output.endswith(f"--data-path '{out}' --tokenizer-type {flags.format(tmp_path)}\n")

@@ -215,3 +215,13 @@ def test_steps_that_left_samples_are_compared_by_their_samples(tmp_path: Path) -
     assert found.equal and found.first_batch_step == 1 and "by their samples" in printed(found)
     assert not compare_runs(exact, smaller, 0.01).equal
     assert against(exact, in_batches(10, *[8] * 11, gap=1), 1.0).first_sample_step == 3
+
+
+def test_megatron_runs_are_compared_by_iteration(first: Path) -> None:
+    (first / "config.yaml").write_text("script: {loop: megatron}")
+    steps = step_lines(4)
+    steps[2] |= {"loss": 9.0, "sample_digest": "other"}
+    shown = printed(against(first, steps))
+    assert "only one run has iteration 5" in shown
+    assert shown.count("at iteration 3") == 3
+    assert "step" not in shown
