@@ -326,12 +326,11 @@ setup-real-nccl: $(CUDA_TORCH)-$(NEWEST_TORCH) $(MEGATRON) $(VENV)/packages/engi
 
 # The stamp is written last, so that an interrupted installation is retried. One test needs
 # nvidia-resiliency-ext. Its dependency pynvml is skipped, as it prints a warning in every process.
-# The pip of Debian 12 is upgraded, because it would search old versions and download a CUDA torch.
 $(STAMP):
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit( \
 		"everstep needs Python 3.11 or newer. Choose one with, for example, PYTHON=python3.12.")'
 	@echo "torch for $(TORCH); NVIDIA driver: $(or $(DRIVER),none). Set TORCH=cpu or TORCH=cuda to override."
-	test -x $(BIN)/pip || $(PYTHON) -m venv --clear --upgrade-deps $(VENV)
+	test -x $(BIN)/pip || $(PYTHON) -m venv --clear $(VENV)
 	rm -f $(VENV)/.everstep-*
 	$(if $(filter-out $(TORCH),$(INSTALLED)),$(PIP) uninstall --yes torch)
 	@test $(TORCH) = cuda || $(PIP) install -c constraints.txt --no-deps torch \
