@@ -162,12 +162,10 @@ def megatron(
 def _run_node(launch: Launch, allocation: Allocation) -> int:
     """Run one node of a multi-node job, and return the exit code."""
     from everstep.trainer.launch.allocation_node import run_node
-    from everstep.trainer.launch.megatron.first_save import shared_run_dir
     from everstep.trainer.launch.script_job_file import job_notes, job_to_run
 
     with refusing(ValueError):
-        script = launch.script
-    run_dir = launch.run_dir or shared_run_dir(script)
+        run_dir = launch.run_dir_of_nodes()
     launch = replace(
         launch,
         per_node=launch.per_node or allocation.devices or 0,

@@ -18,7 +18,11 @@ from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import script_of
-from everstep.trainer.launch.megatron.first_save import first_save, has_new_arguments
+from everstep.trainer.launch.megatron.first_save import (
+    first_save,
+    has_new_arguments,
+    shared_run_dir,
+)
 from everstep.trainer.launch.megatron.flags import (
     Flags,
     check_against_flags,
@@ -53,6 +57,10 @@ class Launch(Command):
     def script(self) -> Script:
         """The command of a rank, as yet without a world size. Raises ValueError."""
         return script_of(self.form, str(self.path), self.arguments)
+
+    def run_dir_of_nodes(self) -> Path:
+        """Return the directory in which the nodes of an allocation meet. Raises ValueError."""
+        return self.run_dir or shared_run_dir(self.script)
 
     def job(self) -> ScriptJob:
         """Return the command's job, on the training loop of --loop or else the one that fits.
