@@ -12,6 +12,27 @@ groups:
       @NAMESPACE@\", job=\"@JOB@\"}[5m]))\n  or (max by (cluster, namespace, job) (last_over_time(everstep:stopped_by_user{namespace=\"\
       @NAMESPACE@\", job=\"@JOB@\"}[1d])) and max by (cluster, namespace, job) (everstep_waiting_for_agents{namespace=\"\
       @NAMESPACE@\", job=\"@JOB@\"}))"
+  - record: everstep:incident_timestamp_seconds
+    expr: "(max by (cluster, namespace, job, host, gpu, iteration, kind, line) (last_over_time(everstep_incident_timestamp_seconds{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"}[2m])) and (max by (cluster, namespace, job, host, gpu, iteration,\
+      \ kind, line) (max_over_time(timestamp(everstep_incident_timestamp_seconds{namespace=\"@NAMESPACE@\"\
+      , job=\"@JOB@\"})[2m:5s])) == on (cluster, namespace, job) group_left max by (cluster, namespace,\
+      \ job) (max by (cluster, namespace, job, host, gpu, iteration, kind, line) (max_over_time(timestamp(everstep_incident_timestamp_seconds{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"})[2m:5s])))))\n  or on (cluster, namespace, job) (max by (cluster,\
+      \ namespace, job, host, gpu, iteration, kind, line) (everstep:incident_timestamp_seconds{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"})\n    and on (cluster, namespace, job) max by (cluster, namespace,\
+      \ job) (last_over_time(everstep:phase{namespace=\"@NAMESPACE@\", job=\"@JOB@\"}[1d]))\n    unless\
+      \ on (cluster, namespace, job) everstep_attention{namespace=\"@NAMESPACE@\", job=\"@JOB@\"})"
+  - record: everstep:attention
+    expr: "(max by (cluster, namespace, job, urgency, advice) (last_over_time(everstep_attention{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"}[2m])) and (max by (cluster, namespace, job, urgency, advice) (max_over_time(timestamp(everstep_attention{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"})[2m:5s])) == on (cluster, namespace, job) group_left max by (cluster,\
+      \ namespace, job) (max by (cluster, namespace, job, urgency, advice) (max_over_time(timestamp(everstep_attention{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"})[2m:5s])))))\n  or on (cluster, namespace, job) (max by (cluster,\
+      \ namespace, job, urgency, advice) (everstep:attention{namespace=\"@NAMESPACE@\", job=\"@JOB@\"\
+      })\n    and on (cluster, namespace, job) max by (cluster, namespace, job) (last_over_time(everstep:phase{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"}[1d]))\n    unless on (cluster, namespace, job) everstep_attention{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"})"
   - record: everstep:batches_skipped_total
     expr: max by (cluster, namespace, job) (last_over_time(everstep_batches_skipped_total{namespace="@NAMESPACE@",
       job="@JOB@"}[5m]))
@@ -199,34 +220,41 @@ groups:
         Action: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepNotStarting of everstep's docs/runbook.md
   - alert: EverstepHang
-    expr: "time() - max by (cluster, namespace, job, host, gpu, iteration, kind, line) (\n  everstep_incident_timestamp_seconds{namespace=\"\
-      @NAMESPACE@\", job=\"@JOB@\", kind=~\"hang|mismatch\"} or ((everstep_last_hang_timestamp_seconds{namespace=\"\
-      @NAMESPACE@\", job=\"@JOB@\"}) unless on (cluster, namespace, job) everstep_attention{namespace=\"\
-      @NAMESPACE@\", job=\"@JOB@\"})) < 600"
-    for: 0m
+    expr: "time() - (max by (cluster, namespace, job, host, gpu, iteration, kind) (everstep:incident_timestamp_seconds{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\", kind=~\"hang|mismatch\"})\n  or (max by (cluster, namespace, job,\
+      \ line) (everstep_last_hang_timestamp_seconds{namespace=\"@NAMESPACE@\", job=\"@JOB@\"}) unless\
+      \ on (cluster, namespace, job) everstep_attention{namespace=\"@NAMESPACE@\", job=\"@JOB@\"})) <\
+      \ 600"
+    for: 1m
     labels:
       severity: warning
     annotations:
       summary: '{{ $labels.job }} had a hang{{ with $labels.host }} on {{ . }}{{ end }}'
-      description: '{{ $labels.line }}{{ range printf "everstep_attention{cluster=%q, namespace=%q, job=%q}"
-        $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
+      description: '{{ $labels.line }}{{ range printf "everstep:incident_timestamp_seconds{cluster=%q,
+        namespace=%q, job=%q, host=%q, gpu=%q, iteration=%q, kind=%q}" $labels.cluster $labels.namespace
+        $labels.job $labels.host $labels.gpu $labels.iteration $labels.kind | printf "topk(1, %[1]s)"
+        | query }}{{ .Labels.line }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q,
+        job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
         * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.advice }}
 
         Action for the job as a whole: {{ . }}{{ end }}{{ end }}'
       runbook: Section EverstepHang of everstep's docs/runbook.md
   - alert: EverstepFailure
-    expr: "time() - max by (cluster, namespace, job, host, gpu, iteration, kind, line) (\n  everstep_incident_timestamp_seconds{namespace=\"\
-      @NAMESPACE@\", job=\"@JOB@\"} or ((everstep_recent_failure_timestamp_seconds{namespace=\"@NAMESPACE@\"\
-      , job=\"@JOB@\"} or everstep_last_failure_timestamp_seconds{namespace=\"@NAMESPACE@\", job=\"@JOB@\"\
-      }) unless on (cluster, namespace, job) everstep_attention{namespace=\"@NAMESPACE@\", job=\"@JOB@\"\
-      })) < 600"
+    expr: "time() - (max by (cluster, namespace, job, host, gpu, iteration, kind) (everstep:incident_timestamp_seconds{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"})\n  or (max by (cluster, namespace, job, line) (everstep_recent_failure_timestamp_seconds{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\"} or everstep_last_failure_timestamp_seconds{namespace=\"@NAMESPACE@\"\
+      , job=\"@JOB@\"}) unless on (cluster, namespace, job) everstep_attention{namespace=\"@NAMESPACE@\"\
+      , job=\"@JOB@\"})) < 600"
     for: 1m
     labels:
       severity: info
     annotations:
       summary: '{{ $labels.job }} had a failure{{ with $labels.host }} on {{ . }}{{ end }}'
-      description: '{{ $labels.line }}{{ range printf "everstep_attention{cluster=%q, namespace=%q, job=%q}"
-        $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
+      description: '{{ $labels.line }}{{ range printf "everstep:incident_timestamp_seconds{cluster=%q,
+        namespace=%q, job=%q, host=%q, gpu=%q, iteration=%q, kind=%q}" $labels.cluster $labels.namespace
+        $labels.job $labels.host $labels.gpu $labels.iteration $labels.kind | printf "topk(1, %[1]s)"
+        | query }}{{ .Labels.line }}{{ end }}{{ range printf "everstep_attention{cluster=%q, namespace=%q,
+        job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
         * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.advice }}
 
         Action for the job as a whole: {{ . }}{{ end }}{{ end }}'
