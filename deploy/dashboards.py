@@ -133,6 +133,14 @@ _TRAINS_BY_PHASE = (
     '(everstep_phase{JOB, phase="running"} == 1) or on (job) 0 * (everstep_phase{JOB} == 1) '
     f"or on (job) 0 * {_ENDED}"
 )
+_SILENT = f"({_KNOWN} unless on (job) everstep_phase{{JOB}})"
+_WAITING = _labeled("0 * everstep_waiting_for_agents{JOB}", "condition", "not started")
+_WHY_WAITING = (
+    'label_replace(everstep_waiting_for_agents{JOB, problem!=""}, '
+    '"advice", "$1", "problem", "(?s)(.*)")'
+)
+# A job that has not started, or has ended, has no leader.
+_ANY_JOB = '__name__=~"everstep_leader|everstep_waiting_for_agents|everstep:attention"'
 _NO_METRICS = "Prometheus gets no metrics from the job. Run `everstep status`."
 _STAGE_NAMES = {stage: {"displayName": name} for stage, name in STAGES.items()}
 
@@ -140,6 +148,7 @@ TRAINING = _table(
     "Training",
     "Whether the job trains. A degraded job does, but with GPUs missing.",
     "max by (job, condition) (everstep_training{JOB} "
+    f"or on (job) {_WAITING} "
     f'or on (job) label_replace({_TRAINS_BY_PHASE}, "condition", "$1", "phase", "(.*)") '
     f"or on (job) {_labeled(f'-{_KNOWN}', 'condition', 'no metrics')})",
     {
@@ -154,8 +163,9 @@ ACTION = _table(
     "What to do",
     "The action that everstep status advises. docs/runbook.md has more.",
     "max by (job, urgency, advice) (everstep_attention{JOB} "
+    f"or on (job) {_labeled(_WHY_WAITING, 'urgency', 'now')} "
     f"or on (job) (everstep:attention{{JOB}} and on (job) {_ENDED}) "
-    f"or on (job) {_labeled(_labeled(_KNOWN, 'urgency', 'unknown'), 'advice', _NO_METRICS)})",
+    f"or on (job) {_labeled(_labeled(_SILENT, 'urgency', 'unknown'), 'advice', _NO_METRICS)})",
     {
         "urgency": _verdict(
             "Action",
@@ -294,7 +304,7 @@ FAILURES = Board(
             "sort_desc(topk(10, round(sum by (instance, device) "
             "(increase(everstep_device_failures_total{JOB}[$__range]))) > 0))",
             {
-                "instance": {"displayName": "Host"},
+                "instance": {"displayName": "Agent's address"},
                 "device": _column("GPU", 110),
                 "Value": _column("Failures", 90, "none"),
             },
@@ -317,6 +327,12 @@ FAILURES = Board(
                 name.replace("_", " "): f"round({_last_hour(f'{name}_total')})"
                 for name in ("loss_spikes", "rollbacks", "batches_skipped", "updates_skipped")
             },
+        ),
+        Panel(
+            "Gradient norm",
+            "The norm before clipping. It often rises before a loss spike.",
+            {"gradient norm": _gauge("gradient_norm")},
+            span=24,
         ),
     ),
 )
@@ -465,12 +481,12 @@ def _variables(*, one_job: bool) -> list[Builder[VariableModel]]:
             .sort(VariableSort.ALPHABETICAL_ASC)
         )
 
-    job = labels("job", 'everstep_leader{cluster=~"$cluster"}')
+    job = labels("job", f'{{{_ANY_JOB}, cluster=~"$cluster"}}')
     if not one_job:
         job = job.multi(True).include_all(True).all_value(".*")
     return [
         dashboard.DatasourceVariable("source").label("data source").type("prometheus"),
-        labels("cluster", "everstep_leader").multi(True).include_all(True).all_value(".*"),
+        labels("cluster", f"{{{_ANY_JOB}}}").multi(True).include_all(True).all_value(".*"),
         job,
     ]
 
