@@ -33,7 +33,7 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
         # The job might be unable to delete requests from a folder that a colleague has made.
         with suppress(OSError):
-            (run.run_dir / requests.FOLDER).mkdir()
+            requests.make_folder(run.run_dir)
         return [*take(run.run_dir)], requests.waiting(run.run_dir)
 
     async def relay() -> None:

@@ -6,6 +6,7 @@ A request waits there as a file until the leader has copied it to the store
 
 from __future__ import annotations
 
+import stat
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -18,12 +19,25 @@ from everstep.elastic.protocol.messages import HandedIn, StopRequested
 FOLDER, WAITS = "requests", ".waits"
 
 
+def make_folder(run_dir: Path) -> Path:
+    """Return the folder of requests, open to whoever may write `run_dir`. Raises OSError."""
+    folder = run_dir / FOLDER
+    with suppress(FileExistsError):
+        folder.mkdir()
+        outer = run_dir.stat()
+        # They could replace the folder anyway, unless the sticky bit forbids that.
+        if folder.stat().st_gid == outer.st_gid and not outer.st_mode & stat.S_ISVTX:
+            with suppress(OSError):
+                folder.chmod(stat.S_IMODE(outer.st_mode))
+    return folder
+
+
 def hand_in(run_dir: Path, request: HandedIn) -> Path:
     """Submit a user's request to a job. Return its file, which exists until the job takes it.
 
     Raises OSError.
     """
-    (folder := run_dir / FOLDER).mkdir(exist_ok=True)
+    folder = make_folder(run_dir)
     # The timestamp only orders requests that are pending at the same time.
     partial = folder / f"{time.time_ns()}-{uuid4().hex}.partial"  # noqa: TID251
     partial.write_bytes(msgspec.json.encode(request))

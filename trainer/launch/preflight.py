@@ -17,7 +17,6 @@ import os
 import re
 import resource
 import runpy
-import shlex
 import socket
 import ssl
 import tempfile
@@ -32,7 +31,7 @@ from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.elastic.linux.system_calls import pidfd_open
-from everstep.elastic.run_files.run_dir import CODE_FILE, JOURNAL, LOCK, STEPS
+from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
 from everstep.health.events import DeviceId
 from everstep.trainer.config.run import RunConfig
@@ -179,9 +178,8 @@ def _files_of_the_run(start: Start) -> Iterator[str]:
         if read_only:
             yield (
                 f"--run-dir {start.run_dir}: This user may not write {', '.join(read_only)}. Ask "
-                f"their owner to run `find {shlex.quote(str(start.run_dir.resolve()))} ! -type l "
-                f"! -name '*.key' ! -name {CODE_FILE} -exec chmod g+rwX {{}} +` and to launch "
-                "with umask 002, or resume in a copy of the directory."
+                "their owner to open the run to your group, as docs/run-directory.md shows, or "
+                "resume in a copy of the directory."
             )
 
 

@@ -34,7 +34,7 @@ def has_etcd_access(run: Path, store: StoreConfig, notify: Callable[[str], None]
     except ValueError as error:
         if run.is_file() and not run.with_name(JOURNAL).exists():
             raise ValueError(f"{error} Or give the job's run directory.") from None
-        notify("This user has no key or password for the job's etcd, so its directory is used.")
+        notify(f"{error} The run directory is used instead, which frees no job name in etcd.")
         return False
     return True
 

@@ -40,6 +40,7 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.health.formatting import step_name, step_noun
+from everstep.trainer.views.redaction import secrets_of_command, without_secrets
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +160,7 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
         first_weights_step=_first(same_weights),
         outcome_a=_read_outcome(a / "summary.json"),
         outcome_b=_read_outcome(b / "summary.json"),
-        settings=dict(differing(config_a, config_b)) if config_a and config_b else None,
+        settings=_differing_settings(config_a, config_b) if config_a and config_b else None,
         first_batch_step=_first(same_batch),
         from_step=from_step,
         loop=config_a.get("script", {}).get("loop", "everstep"),
@@ -233,6 +234,13 @@ def render(found: Comparison) -> Table:
     settings = "a config.yaml is missing" if found.settings is None else changed or "the same"
     table.add_row("settings", Text(settings, overflow="fold"), "no")
     return table
+
+
+def _differing_settings(a: dict[str, Any], b: dict[str, Any]) -> dict[str, tuple[object, object]]:
+    secrets: set[str] = set()
+    for config in a, b:
+        secrets |= secrets_of_command(config.get("script", {}).get("arguments", ()))
+    return without_secrets(dict(differing(a, b)), secrets)
 
 
 def _since(step: int | None, loop: str) -> str:

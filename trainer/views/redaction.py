@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection, Iterator, Sequence
-from itertools import pairwise
 from typing import Any, TypeVar, cast
 
 from msgspec import Struct, structs
@@ -13,17 +12,23 @@ from msgspec import Struct, structs
 Data = TypeVar("Data")
 SECRET_NAME = re.compile(
     r"TOKEN(?!IZER)|SECRET|PASS|_PWD|CREDENTIAL|KEY|AUTH(?!OR)|COOKIE|WEBHOOK|_DSN|_PAT$|JWT"
-    r"|AUTHORIZATION",
+    r"|AUTHORIZATION|SIGNATURE|^SIG$",
     re.I,
 )
 OF_TRAINING = re.compile(
-    r"TOKEN(S|IZ|_(DISPATCH|DROP|ID|LEN))|(TIK|(PER|BOS|EO[DS]|PAD|FIM_[A-Z]+)_)TOKEN"
-    r"|JSON_KEY|KEY_(VALUE|LAYER)",
+    r"TOKEN(S|IZ|_(DISPATCH|DROP|ID|INDEX|LEN))|TIKTOKEN"
+    r"|(?<![A-Z])(PER|BOS|EO[DS]|PAD|IMAGE|FIM_[A-Z]+)_TOKEN"
+    r"|(JSON|INPUT|LABEL|TEXT)_KEY|KEY_(VALUE|LAYER|PREFIX)",
     re.I,
 )
-"""The parts of a flag's name that only look as if it had a secret."""
+"""The parts of a name that only look as if it had a secret."""
 NAMED_VALUE = re.compile(
-    r"""(?<![\w.-])(?=([\w.-]+)(?:["']?[=:] *| +)("[^"]*"|'[^']*'|(?:Bearer )?[^\s,;&}]+))"""
+    r"""(?<![\w.-]) (?=
+        (-[\w.-]+ | [\w.-]+(?=["']?[=:]))  # Only a flag is followed by a mere space.
+        (?:["']?[=:]\ * | \ +)
+        ("[^"]*" | '[^']*' | (?:(?:Bearer|Basic|Token)\ )?[^\s,;&}]+)
+    )""",
+    re.VERBOSE,
 )
 """A name and its value within one argument, such as JSON, a URL or a shell's command line."""
 SHORTEST_SECRET = 6
@@ -34,7 +39,7 @@ REDACTED = "[redacted]"
 
 def secrets_of_environment() -> set[str]:
     """Return the values of this process's secret variables."""
-    return {value for name, value in os.environ.items() if SECRET_NAME.search(name)}
+    return {value for name, value in os.environ.items() if _names_secret(name)}
 
 
 def secrets_of_command(arguments: Sequence[str]) -> set[str]:
@@ -42,17 +47,23 @@ def secrets_of_command(arguments: Sequence[str]) -> set[str]:
     return {
         value
         for name, value in _named_values(arguments)
-        if SECRET_NAME.search(OF_TRAINING.sub("", name.replace("-", "_")))
-        and not value.startswith("--")
+        if _names_secret(name) and not value.startswith("--")
     }
 
 
+def _names_secret(name: str) -> bool:
+    return bool(SECRET_NAME.search(OF_TRAINING.sub("", name.replace("-", "_"))))
+
+
 def _named_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
-    for word, following in pairwise([*map(str, arguments), "--"]):
+    flag = ""
+    for word in map(str, arguments):
+        yield flag, word
         if assignment := re.fullmatch(r"([\w.+-]+)=(.*)", word, re.S):
             yield assignment[1], assignment[2]
+            flag = ""
         elif word.startswith("-"):
-            yield word, following
+            flag = word
         yield from ((name, value.strip("\"'")) for name, value in NAMED_VALUE.findall(word))
 
 

@@ -13,7 +13,7 @@ from journals import complete
 from typer.testing import CliRunner
 
 from everstep.elastic.launch.injections import discard_stale_stops
-from everstep.elastic.launch.requests import FOLDER, hand_in, waiting
+from everstep.elastic.launch.requests import FOLDER, hand_in, make_folder, waiting
 from everstep.elastic.linux.readers import Readers
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.keys import leader_key, plan_key
@@ -91,6 +91,13 @@ def test_job_can_read_the_request_of_a_user_with_a_strict_umask(tmp_path):
     (tmp_path / FOLDER).mkdir(0o770)
     os.umask(0o077)
     assert mode(hand_in(tmp_path, STOP)) == 0o640
+
+
+@pytest.mark.parametrize(("of_run", "of_requests"), [(0o2770, 0o2770), (0o1777, 0o755)])
+def test_whoever_may_replace_a_runs_files_may_send_it_requests(tmp_path, of_run, of_requests):
+    tmp_path.chmod(of_run)
+    os.umask(0o022)
+    assert mode(make_folder(tmp_path)) == of_requests
 
 
 def test_stop_uses_the_directory_without_the_key_of_etcd(tmp_path, monkeypatch):
