@@ -78,8 +78,13 @@ class NodeOptions:
             return allocation
         # torchrun ignores --node-rank here, so a script may well give all nodes the same.
         spans_job = self._step_nodes == allocation.nodes
+        name = allocation.name
+        if rdzv_id and spans_job and not self._is_array_task:
+            # Many batch scripts give every job the same ID.
+            name += f" of Slurm job {self.environment.get('SLURM_JOB_ID')}"
         return replace(
             allocation,
+            name=name,
             node=allocation.node or (int(self.environment["SLURM_NODEID"]) if spans_job else 0),
             node_name=self.environment.get("SLURMD_NODENAME", allocation.node_name),
             peer=peer if endpoint else socket.gethostname(),

@@ -184,6 +184,8 @@ def build(
     if is_chat:
         typer.echo("pretrain_gpt.py ignores the marks, and computes a loss on all tokens.")
     flags = ["--data-path", str(out), *_tokenizer_flags(record.tokenizer, record.vocabulary)]
+    if "NullTokenizer" in flags and record.end_of_document not in (None, record.vocabulary - 1):
+        flags += ["--null-tokenizer-eod-id", str(record.end_of_document)]
     typer.echo(f"To train on this dataset, pass Megatron: {shlex.join(flags)}")
 
 

@@ -66,8 +66,8 @@ RunDir = Annotated[
     Path | None,
     typer.Option(
         help="The directory for the run's logs and other files. The default is SAVE/run if the "
-        "script has --save. Otherwise it is runs/JOB-TIME, or runs/SCRIPT on several hosts and "
-        "under srun or torchrun."
+        "script has --save. Otherwise it is runs/JOB-TIME, or runs/SCRIPT on several hosts. "
+        "With --slurm or under torchrun, it is always runs/SCRIPT."
     ),
 ]
 DryRun = Annotated[
@@ -135,8 +135,9 @@ def megatron(
     from everstep.trainer.launch.script_command import Launch
 
     torchrun: TorchrunOptions = context.meta[GIVEN]
+    is_allocated = slurm or TORCHRUN in os.environ
     with refusing(ValueError):
-        torchrun.check(is_allocated=slurm or TORCHRUN in os.environ, command=context.info_name)
+        torchrun.check(is_allocated=is_allocated, command=context.info_name)
     for note in torchrun.notes():
         typer.echo(note, err=True)
     nnodes = torchrun.training_nodes or nnodes
@@ -155,17 +156,18 @@ def megatron(
     if not launch.is_dry_run and (
         allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators())
     ):
-        raise typer.Exit(_run_node(replace(launch, nodes=nnodes or allocation.nodes), allocation))
+        with refusing(ValueError):
+            run_dir = launch.run_dir_of_nodes(prefers_save=not is_allocated)
+        launch = replace(launch, nodes=nnodes or allocation.nodes)
+        raise typer.Exit(_run_node(launch, allocation, run_dir))
     _run_here(launch)
 
 
-def _run_node(launch: Launch, allocation: Allocation) -> int:
+def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
     """Run one node of a multi-node job, and return the exit code."""
     from everstep.trainer.launch.allocation_node import run_node
     from everstep.trainer.launch.script_job_file import job_notes, job_to_run
 
-    with refusing(ValueError):
-        run_dir = launch.run_dir_of_nodes()
     launch = replace(
         launch,
         per_node=launch.per_node or allocation.devices or 0,

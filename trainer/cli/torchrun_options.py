@@ -60,6 +60,8 @@ NVRX_WITHOUT_EFFECT = {
 """Why an option of ft_launcher is ignored, by the first pattern that occurs in its name."""
 OF_OLD_NVRX = re.compile("ft-param|fault-tol|--restart")
 """The spellings from before ft_launcher had hot spares."""
+Problem = tuple[str, str, dict[str, str]]
+"""A wrong option's name, what is wrong, and the options to give instead."""
 
 
 class InPlaceOfTorchrun(TyperCommand):
@@ -139,41 +141,46 @@ class TorchrunOptions(NodeOptions):
             f"{word}: Neither everstep nor torchrun has this option. Remove it."
             for word in self.unknown
         ]
-        corrected: dict[str, str | None] = dict(self.given)
+        corrected = dict(self.given)
         for name, problem, correction in self._problems(is_allocated=is_allocated):
             variable = f"PET_{name.upper()}"
             value = self.given[name]
             is_variable = self.environment.get(variable) == value
             source = f"{variable}={value}" if is_variable else _written(name, value)
             problems.append(f"{source}: {problem}")
-            corrected[name] = correction
+            corrected |= correction or {name: ""}
         if problems:
             words = [_written(name, value) for name, value in corrected.items() if value]
             line = " ".join([f"Use: everstep {command}", *words, "..."])
             raise ValueError("\n  ".join(["These options cannot be used:", *problems, line]))
 
-    def _problems(self, *, is_allocated: bool) -> Iterator[tuple[str, str, str | None]]:
-        """Yield each wrong option's name, its problem, and a better value or None to remove it."""
+    def _problems(self, *, is_allocated: bool) -> Iterator[Problem]:
         given = self.given
         for name in sorted(given.keys() - ACCEPTED):
-            yield name, f"This option is not supported. {REMEDIES.get(name, 'Remove it.')}", None
+            yield name, f"This option is not supported. {REMEDIES.get(name, 'Remove it.')}", {}
         if "module" in given and "no_python" in given:
-            yield "no_python", "It cannot go with -m. Remove it.", None
+            yield "no_python", "It cannot go with -m. Remove it.", {}
         if self.nproc_per_node is None:
-            yield "nproc_per_node", "Give a number, gpu, cpu or auto.", "gpu"
+            yield "nproc_per_node", "Give a number, gpu, cpu or auto.", {"nproc_per_node": "gpu"}
         if not given.get("max_restarts", "0").removeprefix("-").isdecimal():
-            yield "max_restarts", "Give a number.", "3"
-        nodes = max(1, *self._node_range)
+            yield "max_restarts", "Give a number.", {"max_restarts": "3"}
         if "nnodes" in given and self.nnodes is None:
-            yield "nnodes", "Give a positive number, or MIN:MAX.", str(nodes)
+            yield "nnodes", "Give a positive number, or MIN:MAX.", {"nnodes": "NODES"}
         elif not is_allocated:
-            if self._is_elastic and not self._is_on_many_hosts:
-                several = "For several, add `--rdzv-backend c10d --rdzv-endpoint HOST`."
-                yield "nnodes", f"On one host, give a single number. {several}", "1"
-            rank = given.get("node_rank", "0")
-            if not rank.isdecimal() or (self._is_static and int(rank) >= nodes):
-                problem = f"With --nnodes {nodes}, the rank must be from 0 to {nodes - 1}."
-                yield "node_rank", problem, str(nodes - 1)
+            yield from self._rendezvous_problems()
+
+    def _rendezvous_problems(self) -> Iterator[Problem]:
+        # The corrections guess no number, since a wrong one could make each node train alone.
+        nodes = max(1, *self._node_range)
+        spans_hosts = nodes > 1 and self._step_nodes > 1 and "standalone" not in self.given
+        if (self._is_elastic or spans_hosts) and not self._is_on_many_hosts:
+            problem = "Several hosts need a rendezvous, and one host needs a single number."
+            rendezvous = {"standalone": "", "rdzv_backend": "c10d", "rdzv_endpoint": "HOST"}
+            yield "nnodes", problem, rendezvous
+        rank = self.given.get("node_rank", "0")
+        if not rank.isdecimal() or (self._is_static and int(rank) >= nodes):
+            problem = f"With --nnodes {nodes}, the rank must be from 0 to {nodes - 1}."
+            yield "node_rank", problem, {"nnodes": "NODES", "node_rank": "RANK"}
 
     def notes(self) -> Iterator[str]:
         """Yield a sentence for each group of options that have no effect, or an unexpected one."""
@@ -192,6 +199,8 @@ class TorchrunOptions(NodeOptions):
                 f"--nnodes {self.given['nnodes']}: The job expects {self.nnodes} nodes, and trains "
                 f"on {self.training_nodes}. For any other number N, write --nnodes N."
             )
+        if self.training_nodes != self.nnodes:
+            yield "The others are hot spares, but only as long as the line has an --ft-* option."
 
     @property
     def training_nodes(self) -> int | None:

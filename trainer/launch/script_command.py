@@ -58,9 +58,9 @@ class Launch(Command):
         """The command of a rank, as yet without a world size. Raises ValueError."""
         return script_of(self.form, str(self.path), self.arguments)
 
-    def run_dir_of_nodes(self) -> Path:
+    def run_dir_of_nodes(self, *, prefers_save: bool) -> Path:
         """Return the directory in which the nodes of an allocation meet. Raises ValueError."""
-        return self.run_dir or shared_run_dir(self.script)
+        return self.run_dir or shared_run_dir(self.script, prefers_save=prefers_save)
 
     def job(self) -> ScriptJob:
         """Return the command's job, on the training loop of --loop or else the one that fits.

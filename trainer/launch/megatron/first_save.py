@@ -90,19 +90,22 @@ def save_of_bridge(script: Script) -> str:
     return str(Path(given[0]).absolute()) if given and given[0] not in ("", "null") else ""
 
 
-def shared_run_dir(script: Script) -> Path:
+def shared_run_dir(script: Script, *, prefers_save: bool = True) -> Path:
     """Return the default run directory of several nodes, which need it before any read."""
     by_name = Path("runs", script.module or Path(script.path).stem)
     save = _checkpoint_folder(script)
-    earlier = read_config(by_name).get("script", {}).get("arguments", ())
-    # Until 0.7, runs were there even with --save.
-    if save in ("", _checkpoint_folder(replace(script, arguments=tuple(earlier)))):
+    if not (save and prefers_save):
+        return by_name
+    # Before 0.7, a run was there even with --save.
+    arguments = read_config(by_name).get("script", {}).get("arguments", ())
+    earlier = _checkpoint_folder(replace(script, arguments=tuple(arguments)))
+    if earlier and Path(earlier).resolve() == Path(save).resolve():
         return by_name
     return Path(save, "run")
 
 
 def _checkpoint_folder(script: Script) -> str:
     # Megatron requires an interval. Another program's --save may be a file or a switch.
-    has_interval = any("save-interval" in word for word in script.arguments)
+    has_interval = any(re.search("save[-_]interval", word) for word in script.arguments)
     save = given_save(script) if has_interval else save_of_bridge(script)
     return "" if ":/" in save else save

@@ -196,15 +196,30 @@ def test_refusal_names_an_invalid_variable(read, export, name):
 @pytest.mark.parametrize(
     "line",
     [
-        "--nnodes 4:2 --nproc-per-node many -m --no-python --use_env",
+        "--nnodes 4:2 --master-addr h0 --nproc-per-node many -m --no-python --use_env",
         "--nnodes 1:4",
-        "--nnodes 2 --node-rank 2 --master-addr h0",
+        "--nnodes 3",
+        "--nnodes 3 --node-rank 3 --master-addr h0",
+        "--node-rank 1 --master-addr h0",
     ],
 )
-def test_refusal_ends_with_a_line_that_is_accepted(read, line):
-    with pytest.raises(ValueError, match="Use: everstep megatron --nnodes") as refusal:
+def test_refusal_ends_with_a_line_that_forms_one_job(read, export, line):
+    export(STEP)
+    with pytest.raises(ValueError, match="Use: everstep megatron --") as refusal:
         read(f"{line} gpt.py")[1].check(is_allocated=False)
-    read(str(refusal.value).rpartition("everstep megatron")[2])[1].check(is_allocated=False)
+    advised = str(refusal.value).rpartition("everstep megatron")[2]
+    theirs = read(advised.replace("NODES", "3").replace("RANK", "1"))[1]
+    theirs.check(is_allocated=False)
+    found = theirs.allocation(8)
+    assert (found.nodes, found.node) == (3, 1)
+
+
+def test_two_slurm_jobs_with_the_same_rendezvous_id_are_two_launches(read, export):
+    names = set()
+    for job in 7, 8:
+        export(f"{STEP} SLURM_JOB_ID={job}")
+        names.add(read("--nnodes 3 --rdzv-backend c10d --rdzv-id 42 gpt.py")[1].allocation(8).name)
+    assert len(names) == 2
 
 
 @pytest.mark.parametrize(
@@ -243,6 +258,7 @@ def test_old_ft_launcher_options_are_noted_and_the_script_keeps_its_ft_flags(rea
     [
         ("--save /new --save-interval 9", "/new/run"),
         ("--save=/old --save-interval=5", "runs/gpt"),
+        ("--save /new/../old --save_interval 5", "runs/gpt"),
         ("checkpoint.save=/new", "/new/run"),
         ("checkpoint.save=null", "runs/gpt"),
         ("--save msc://bucket/gpt --save-interval 9", "runs/gpt"),
