@@ -27,11 +27,15 @@ LOWER_BOUNDS = click==8.1.7 $(filter-out torch==%,$(shell \
 #   NAME.patch      a command to run in the directory afterwards
 
 # Megatron's loop for .venv. megatron-core asks for Python 3.12, but only needs typing.override from
-# it. A torch with CUDA comes with a matching triton, which ours must not hide.
+# it, and enums that are pickled by value. Debian 12's Python 3.11.2 pickles them by name, with which
+# Megatron refuses its own checkpoints. A torch with CUDA has a matching triton, which ours must not hide.
+ENUMS_BY_VALUE := import enum, signal; \
+	enum.Enum.__reduce_ex__ = signal.Signals.__reduce_ex__ = lambda it, _: (type(it), (it.value,))
 megatron.alone = --ignore-requires-python megatron-core==$(NEWEST_MEGATRON) \
 	$$($(BIN)/python -I -c 'import triton' 2>/dev/null || echo $(call pinned,triton))
 megatron.patch = find megatron -name '*.py' \
-	-exec sed -i '/^from typing import .*override/s/typing/typing_extensions/' {} +
+	-exec sed -i '/^from typing import .*override/s/typing/typing_extensions/' {} + \
+	&& echo '$(ENUMS_BY_VALUE)' >> megatron/core/safe_globals.py
 
 # The oldest wheel that contains megatron.training.
 oldest-megatron.alone = megatron-core==$(OLDEST_MEGATRON)
