@@ -111,6 +111,8 @@ class Watched:
 @pytest.fixture
 def watched(server: ApiServer) -> Iterator[Watched]:
     """A watch of `server`."""
+    # The client imports hundreds of modules on first use, which must not count as waiting.
+    client.CoreV1Api()
     found = Watched()
     yield found
     found.watch.close()
