@@ -71,7 +71,7 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
     """How many times in a row the subject has been banned."""
     generation: int = 0
     """The plan whose failure led to the ban, or 0."""
-    feature: str = ""
+    feature: str | msgspec.UnsetType = msgspec.UNSET
     """The name of the feature that has a bug."""
 
     @property
@@ -88,7 +88,7 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
             Subject.SMALL_LAYOUTS: f"layouts with fewer than {self.replicas + 1} replicas",
             Subject.FEWER_REPLICAS: "layouts with fewer replicas",
             Subject.SNAPSHOTS: "snapshots",
-            Subject.FEATURE: self.feature,
+            Subject.FEATURE: self.feature or "",
         }[self.subject]
 
     @property
