@@ -82,7 +82,7 @@ demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its retu
 		then packages=$(abspath $(CPU_TORCH)):$$packages; fi; \
 	PYTHONPATH=$(CURDIR)/src:$$packages exec $(BIN)/python -m everstep demo $(if $(CI),--loop megatron)
 
-test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, the simulation and real recoveries on both loops (10 minutes)
+test: $(MEGATRON) $(VENV)/packages/engine ## Run the unit tests, the simulation and real recoveries on both loops (10 to 15 minutes)
 	@$(PYTHON) -m tests.suites test-unit test-own-loop-recovery --background test-megatron-recovery
 
 check: $(STAMP) ## Check formatting, lint, types and the direction of imports
