@@ -236,7 +236,9 @@ def render(found: Comparison) -> Table:
     return table
 
 
-def _differing_settings(a: dict[str, Any], b: dict[str, Any]) -> dict[str, tuple[object, object]]:
+def _differing_settings(
+    a: Mapping[str, Any], b: Mapping[str, Any]
+) -> dict[str, tuple[object, object]]:
     secrets: set[str] = set()
     for config in a, b:
         secrets |= secrets_of_command(config.get("script", {}).get("arguments", ()))
