@@ -93,8 +93,9 @@ def _compile(torch: Path, library: Path) -> None:
     compiler = find_compiler()
     print(f"Compiling the GPU emulator into {library}, in about a minute.", file=sys.stderr)
     unfinished = library.with_suffix(".part")
-    # conda-forge keeps torch's headers in the prefix of the environment.
-    headers = [f"-isystem{each / 'include'}" for each in (torch, Path(sys.base_prefix))]
+    # conda-forge keeps torch's headers in the prefix of the environment. That of a system's Python
+    # is /usr, where -isystem would reorder the compiler's own headers, while -I is ignored.
+    headers = [f"-I{each / 'include'}" for each in (torch, Path(sys.base_prefix))]
     command = [*compiler, "-std=c++20", "-O1", "-shared", "-fPIC", *headers]
     command += [str(SOURCES / "library.cpp"), f"-L{torch / 'lib'}", "-ltorch_cpu", "-lc10"]
     # With this name, it answers programs that look for NVIDIA's driver.
