@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_options import forget_variables
 from everstep.trainer.cli.megatron import Nodes, PerNode
 from everstep.trainer.cli.options import (
@@ -76,7 +79,6 @@ def verify(
     """
     import msgspec
 
-    from everstep.elastic.allocation.node_numbers import Claim, NodeNumbers
     from everstep.trainer.launch.preflight import count_accelerators
     from everstep.trainer.verify import verification
     from everstep.trainer.verify.command import Command
@@ -96,13 +98,8 @@ def verify(
     if not (per_node := torchrun.nproc_per_node or nproc_per_node or gpus):
         refuse("The GPUs of this machine cannot be counted. Give --nproc-per-node.")
     if allocation and run_dir and not allocation.is_numbered:
-        numbers = NodeNumbers(allocation, run_dir)
-        with refusing(OSError):
-            claim = numbers.look()
-        if not isinstance(claim, Claim):
-            refuse(f"{run_dir} already has {allocation.nodes} nodes. Give a new --run-dir.")
-        context.with_resource(numbers.holding(claim, on_replaced=lambda: None))
-        allocation = replace(allocation, node=claim.node)
+        node = context.with_resource(_claimed_node_rank(allocation, run_dir))
+        allocation = replace(allocation, node=node)
     nodes = allocation.nodes if allocation else torchrun.nnodes or nnodes or 1
     words = [script, *(arguments or [])]
     command = Command(words, per_node, nodes, torchrun.given, overrides or [], allocation)
@@ -123,3 +120,17 @@ def verify(
         else:
             console().print(render(report))
     raise typer.Exit(ExitCode.COMPLETED if report.safe else ExitCode.DIFFERENT)
+
+
+@contextmanager
+def _claimed_node_rank(allocation: Allocation, run_dir: Path) -> Iterator[int]:
+    """Claim and hold a free node rank, for a launch line that assigns none."""
+    from everstep.elastic.allocation.node_numbers import Claim, NodeNumbers
+
+    numbers = NodeNumbers(allocation, run_dir)
+    with refusing(OSError):
+        claim = numbers.look()
+    if not isinstance(claim, Claim):
+        refuse(f"{run_dir} already has {allocation.nodes} nodes. Give a new --run-dir.")
+    with numbers.holding(claim, on_replaced=lambda: None):
+        yield claim.node
