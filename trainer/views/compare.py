@@ -40,7 +40,7 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
 from everstep.health.formatting import step_name, step_noun
-from everstep.trainer.views.redaction import secrets_of_command, without_secrets
+from everstep.trainer.views.redaction import secrets_of_config, without_secrets
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,9 +239,7 @@ def render(found: Comparison) -> Table:
 def _differing_settings(
     a: Mapping[str, Any], b: Mapping[str, Any]
 ) -> dict[str, tuple[object, object]]:
-    secrets: set[str] = set()
-    for config in a, b:
-        secrets |= secrets_of_command(config.get("script", {}).get("arguments", ()))
+    secrets = secrets_of_config(a) | secrets_of_config(b)
     return without_secrets(dict(differing(a, b)), secrets)
 
 

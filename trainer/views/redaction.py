@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 from msgspec import Struct, structs
@@ -49,6 +49,11 @@ def secrets_of_command(arguments: Sequence[str]) -> set[str]:
         for name, value in _named_values(arguments)
         if _names_secret(name) and not value.startswith("--")
     }
+
+
+def secrets_of_config(config: Mapping[str, Any]) -> set[str]:
+    """Return the secrets in the command of a run's stored configuration."""
+    return secrets_of_command(config.get("script", {}).get("arguments", ()))
 
 
 def _names_secret(name: str) -> bool:

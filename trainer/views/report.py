@@ -65,6 +65,7 @@ from everstep.trainer.views.progress_text import (
 from everstep.trainer.views.recoveries_text import STAGES, stage_times, what_was_kept
 from everstep.trainer.views.redaction import (
     secrets_of_command,
+    secrets_of_config,
     secrets_of_environment,
     without_secrets,
 )
@@ -276,7 +277,7 @@ def _redacted(html: str, secrets: set[str]) -> str:
 
 def _read(run_dir: Path) -> _Run:
     run, reader = _Run(), open_run(run_dir)
-    run.secrets |= secrets_of_command(read_config(run_dir).get("script", {}).get("arguments", ()))
+    run.secrets |= secrets_of_config(read_config(run_dir))
     for batch in reader.batches():
         # The report has no statistics of the last hour, so none are kept.
         run.stats.add_batch(batch, now=float("inf"))

@@ -30,7 +30,7 @@ from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     line_of,
 )
-from everstep.trainer.views.redaction import secrets_of_command, without_secrets
+from everstep.trainer.views.redaction import secrets_of_command, secrets_of_config, without_secrets
 from everstep.trainer.views.status_rows import newest_step, status_rows
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     is_down = status.condition in (*ENDED, Condition.SILENT, Condition.STARTING)
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
-    secrets = secrets_of_command(config.get("script", {}).get("arguments", ()))
+    secrets = secrets_of_config(config)
     secrets |= secrets_of_command(stats.updated.get("script.arguments", ()))
     return without_secrets(status, secrets)
 
