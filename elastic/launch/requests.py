@@ -22,6 +22,9 @@ FOLDER, WAITS = "requests", ".waits"
 def make_folder(run_dir: Path) -> Path:
     """Return the folder of requests, open to whoever may write `run_dir`. Raises OSError."""
     folder = run_dir / FOLDER
+    # The leader calls this twice a second, and on a network file system a mkdir costs more.
+    if folder.is_dir():
+        return folder
     with suppress(FileExistsError):
         folder.mkdir()
         outer = run_dir.stat()

@@ -30,6 +30,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
+from everstep.elastic.launch import requests
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
@@ -171,7 +172,7 @@ def _directories(start: Start) -> Iterator[str]:
 def _files_of_the_run(start: Start) -> Iterator[str]:
     """Check that the files of an earlier run, perhaps another user's, are writable."""
     if start.whole or not start.nodes:
-        files = (start.run_dir / name for name in (JOURNAL, STEPS, LOCK, "logs", "requests"))
+        files = (start.run_dir / name for name in (JOURNAL, STEPS, LOCK, "logs", requests.FOLDER))
         read_only = [
             path.name for path in files if os.access(path, os.F_OK) and not os.access(path, os.W_OK)
         ]
