@@ -222,6 +222,11 @@ def forbids_requeue(job: str) -> bool:
     return "0" in (fields.get("Requeue"), fields.get("BatchFlag"))
 
 
+def is_running(job: str) -> bool:
+    """Return whether Slurm says that a job runs, and so was neither cancelled nor requeued."""
+    return _fields(_ask("scontrol", "show", "job", job)).get("JobState") == "RUNNING"
+
+
 def requeue(job: str) -> bool:
     """Requeue a job, which sends SIGTERM to its processes. Return whether Slurm agreed."""
     return _ask("scontrol", "requeue", job) is not None

@@ -264,8 +264,11 @@ class SlurmJob:
 
     def requeue_before_timeout(self) -> None:
         """Requeue a job that is still saving at its limit, which would otherwise be its end."""
+        # scancel moves the end time to the present, and Slurm would requeue a cancelled job too.
+        if not (self.can_requeue and slurm.is_running(self._id)):
+            return
         record = requeues.after_allocation(self.record(), has_progressed=False, may_do_better=True)
-        if self.can_requeue and record is not None and self._store(record):
+        if record is not None and self._store(record):
             slurm.requeue(self._id)
 
 

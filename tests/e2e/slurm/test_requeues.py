@@ -7,6 +7,8 @@ from datetime import datetime
 
 import pytest
 
+from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
+from everstep.elastic.store.job_clock import HostClocks
 from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, has_gpus, script_of_the_manual
 from tests.e2e.slurm.test_slurm import CHECK, ends
@@ -86,6 +88,26 @@ def test_job_trades_a_broken_node_for_an_idle_one_and_saves_by_the_clock_behind_
     assert "a requeue can add n2, and raise the throughput from 50% to 100%" in to_grow
     assert at_the_limit == BY_THE_CLOCK
     assert "Start everstep with `exec`" in (job.folder / "job.out").read_text()
+
+
+def test_job_that_still_saves_at_its_end_time_is_requeued_unless_it_was_cancelled(
+    slurm, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("SLURM_CONF", slurm.environment["SLURM_CONF"])
+    (tmp_path / "allocations").mkdir()
+    sbatch = "sbatch", "--parsable", "--requeue", "--wrap=tail -f /dev/null"
+    cancelled = slurm(*sbatch)
+    running = slurm(*sbatch)
+    until(lambda: slurm("squeue", "-h", "-o", "%T").split() == ["RUNNING", "RUNNING"])
+    slurm("scancel", cancelled)
+
+    for number in cancelled, running:
+        environment = {"SLURM_JOB_ID": number, "SLURM_STEP_NUM_NODES": "1", END_FILE: "end"}
+        SlurmJob(environment, tmp_path, HostClocks("")).requeue_before_timeout()
+
+    until(lambda: "COMPLETING" not in slurm("squeue", "-h", "-o", "%T"))
+    assert slurm.job(running)["JobState"] == "PENDING"
+    assert slurm.job(cancelled)["JobState"] == "CANCELLED"
 
 
 @pytest.mark.chaos
