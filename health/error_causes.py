@@ -112,6 +112,12 @@ def cause_of_crash(text: str) -> ErrorCause:
     return ErrorCause.ASSERT if "device-side assert" in text else cause_in(text)
 
 
+def signs_in(text: str) -> tuple[object, ...]:
+    """Return all that a reported error's text says about its cause, for comparing two texts."""
+    patterns = OF_BACKEND, OF_DEVICE
+    return cause_in(text), cause_of_crash(text), *(bool(it.search(text)) for it in patterns)
+
+
 def nccl_reason(text: str) -> str:
     """Return the reason that torch puts at the end of an error of NCCL, or ""."""
     found = _NCCL_REASON.search(text)

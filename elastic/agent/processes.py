@@ -13,7 +13,7 @@ import select
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from signal import SIGURG
@@ -30,6 +30,7 @@ from everstep.elastic.protocol.messages import AgentMessage, WorkerHeartbeat, Wo
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
+from everstep.elastic.run_files.redaction import redacted, with_redacted_errors
 from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import HeartbeatLost, ProcessExited
@@ -116,6 +117,8 @@ class NodeSpec:
     """The node's further devices, for which this host has no GPU."""
     restarts: int = 0
     """The number of its own errors in a row after which the agent still registers again."""
+    secrets: frozenset[str] = field(default=frozenset(), repr=False)
+    """What to redact from the workers' errors, besides the secrets of the agent's own process."""
 
 
 @dataclass(slots=True)
@@ -290,7 +293,8 @@ class NodeProcesses:
                         continue
                     if isinstance(message, ProfileProgress):
                         self._liveness.excuse(*process.member, message.pause, time.monotonic())
-                    self._deliver(events.WorkerWrote(process.member, message))
+                    shown = with_redacted_errors(message, self._spec.secrets)
+                    self._deliver(events.WorkerWrote(process.member, shown))
         except (EOFError, OSError):
             asyncio.get_running_loop().remove_reader(process.connection.fileno())
 
@@ -312,4 +316,5 @@ class NodeProcesses:
         exited = ProcessExited(*member, status, "")
         with self._errors.contained("Reading a dead worker's log"), suppress(TimeoutError):
             exited = Threads().submit(read_exit, *member, status, process.log).result(LOG_SECONDS)
+        exited = ProcessExited(**redacted(asdict(exited), self._spec.secrets))
         self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now(), step))

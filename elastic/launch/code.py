@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,6 +24,12 @@ class Code:
     """The path at which this process and its descendants can read the archive of the imported
     files. It is empty in a controller that only records the digests."""
     readers: Readers = field(default_factory=Readers)
+    without_secrets: bytes = field(default=b"", repr=False)
+    """The archive without the variables that may be secret, if it has any."""
+
+    def stored(self) -> bytes:
+        """Return the archive for the run directory. Raises OSError."""
+        return self.without_secrets or Path(self.archive).read_bytes()
 
     def save(self, run_dir: Path) -> None:
         """Replace the archive in a run's directory; several processes may do so at once.
@@ -35,7 +40,7 @@ class Code:
         partial = run_dir / f"{CODE_FILE}.{uuid4().hex}.partial"
         try:
             self.readers.create(partial)
-            shutil.copyfile(self.archive, partial)
+            partial.write_bytes(self.stored())
             partial.replace(run_dir / CODE_FILE)
         finally:
             partial.unlink(missing_ok=True)

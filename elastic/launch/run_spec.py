@@ -104,6 +104,8 @@ class RunSpec:
     """With --join, the settings of the job file (`elastic.launch.joining`)."""
     is_superseded: Callable[[], bool] = lambda: False
     """Whether a later launch has taken over the run directory, so that this one must not write."""
+    secrets: frozenset[str] = field(default=frozenset(), repr=False)
+    """The secrets in the job's settings and in the variables that its script sets."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -175,6 +177,7 @@ def node_spec(run: RunSpec, node: int, host: str, clock: JobClock, kube_node: st
         snapshot_hosts=snapshot_hosts(host, *networks) if run.has_snapshots else (),
         names_snapshot_network=run.cluster.snapshot_network is not None,
         restarts=AGENT_RESTARTS,
+        secrets=run.secrets,
     )
 
 

@@ -21,6 +21,8 @@ from queue import SimpleQueue
 from threading import Lock, Thread
 from typing import TYPE_CHECKING, ClassVar, TextIO
 
+from everstep.elastic.run_files.redaction import redacted
+
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
@@ -158,8 +160,8 @@ def log_error(error: BaseException, logs: Path) -> str:
     """
     path = logs / ERRORS
     with suppress(OSError), open(open_log(path), "w", errors="replace") as log:
-        traceback.print_exception(error, file=log)
-    return f"{type(error).__name__}: {error} (the traceback is in {path})"
+        log.write(redacted("".join(traceback.format_exception(error))))
+    return f"{type(error).__name__}: {redacted(str(error))} (the traceback is in {path})"
 
 
 def _text(number: int, before: TextIO | None) -> io.TextIOWrapper:

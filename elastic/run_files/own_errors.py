@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from everstep.elastic.run_files.output import PATIENCE_SECONDS, log_error
+from everstep.elastic.run_files.redaction import redacted
 from everstep.elastic.run_files.threads import Threads
 
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
@@ -104,4 +105,4 @@ async def keep_running(
 
 def one_line(error: BaseException) -> str:
     """Return an error's type and message."""
-    return f"{type(error).__name__}: {error}"
+    return f"{type(error).__name__}: {redacted(str(error))}"

@@ -41,6 +41,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.updates import CheckUpdate
+from everstep.elastic.run_files.redaction import with_redacted_errors
 
 Received = (
     Quiesce
@@ -94,13 +95,14 @@ class AgentLink:
 
         The call returns once the kernel has the bytes, so they arrive even if this process dies.
         """
+        message = with_redacted_errors(message)
         with self._sending:
             kept = [self._kept.popleft() for _ in range(len(self._kept))]
             self._connection.send_bytes(msgspec.msgpack.encode([*kept, message]))
 
     def send_later(self, message: RankMessage) -> None:
         """Buffer a message for the next `send`. The message is lost if the process exits first."""
-        self._kept.append(message)
+        self._kept.append(with_redacted_errors(message))
 
     def receive(self) -> Received:
         """Wait for the next message and return it."""

@@ -76,8 +76,10 @@ def final_code(
     if not kept.is_complete:
         kept = user_files.completed(kept, files, search_path, imports)
         kept = replace(kept, start=start or kept.start)
+    kept = kept.with_values_of(imports)
     path = snapshot.hold(kept)
-    return Code(kept.digests(), path, kept.readers)
+    stored = kept.storable()
+    return Code(kept.digests(), path, kept.readers, b"" if stored == kept else stored.archive())
 
 
 def join_allocation(run_dir: Path) -> None:

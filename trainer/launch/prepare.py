@@ -162,7 +162,7 @@ def _as_launched(run: RunSpec, role: Role) -> RunSpec:
     run = replace(run, scalar_logs=(), is_launched=True)
     if not role.has_controller:
         return run
-    code = {CODE_FILE: Path(run.code.archive).read_bytes()} if run.code else {}
+    code = {CODE_FILE: run.code.stored()} if run.code else {}
     return replace(run, inputs=read_inputs(run.run_dir) | code)
 
 

@@ -12,6 +12,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_variables
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
@@ -43,7 +44,16 @@ def common_spec(
         metrics=config.metrics,
         kubernetes=config.kubernetes,
         code=code,
+        secrets=_secrets(config),
     )
+
+
+def _secrets(config: RunConfig) -> frozenset[str]:
+    secrets = secrets_of_config(config.model_dump())
+    code = snapshot.current()
+    for each in code.imports if code else ():
+        secrets |= secrets_of_variables(each.variables)
+    return frozenset(secrets)
 
 
 def for_workers(config: RunConfig, run_dir: Path) -> RunConfig:

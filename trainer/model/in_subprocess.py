@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
+from everstep.elastic.run_files.redaction import redacted
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script import snapshot
 
@@ -46,6 +47,7 @@ def run_in_subprocess(
     """
     refusal, result = msgspec.json.decode(_ask(function, question, doing, *wrapper))
     if refusal:
+        refusal = redacted(refusal)
         raise Inconclusive(refusal) if result else ModelRefused(refusal)
     return msgspec.convert(result, kind)
 
@@ -72,6 +74,6 @@ def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
     )
     answers = [line for line in ended.stdout.splitlines() if line.startswith((b"[null,", b'["'))]
     if ended.returncode or not answers:
-        errors = ended.stderr.decode(errors="replace")[-2000:]
+        errors = redacted(ended.stderr.decode(errors="replace"))[-2000:]
         raise Inconclusive(f"{activity} failed with exit code {ended.returncode}:\n{errors}")
     return answers[-1]

@@ -13,6 +13,7 @@ import traceback
 from collections.abc import Iterator
 
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+from everstep.elastic.run_files.redaction import redacted
 from everstep.health.error_causes import OF_ALLOCATION, device_error
 
 UNKNOWN_GROUP = "is not initialized in the world group map"
@@ -42,7 +43,7 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
         extra = {"py_callstack": traceback.format_exc(), "timestamp": str(int(time.time()))}  # noqa: TID251
         message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
         with contextlib.suppress(OSError):
-            spec.error_file.write_text(json.dumps({"message": message}))
+            spec.error_file.write_text(json.dumps({"message": redacted(message)}))
 
     def end(raised: threading.ExceptHookArgs) -> None:
         if not _is_own_thread(raised):

@@ -28,7 +28,7 @@ def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
     if not paths and (old.entry, old.start) == (new.entry, new.start):
         return b""
     files = {path: new.files[path] for path in paths if path in new.files}
-    changes = _Changes(replace(new, files=files), tuple(sorted(paths - files.keys())))
+    changes = _Changes(replace(new.storable(), files=files), tuple(sorted(paths - files.keys())))
     return zlib.compress(msgspec.msgpack.encode(changes))
 
 
@@ -38,7 +38,7 @@ def with_changes(old: Snapshot, encoded: bytes) -> Snapshot:
         return old
     changes = msgspec.msgpack.decode(zlib.decompress(encoded), type=_Changes)
     kept = {path: old.files[path] for path in old.files.keys() - changes.removed}
-    return replace(changes.new, files=kept | changes.new.files)
+    return replace(changes.new, files=kept | changes.new.files).with_values_of(old.imports)
 
 
 def changed_paths(old: Snapshot, new: Snapshot) -> set[str]:

@@ -17,7 +17,7 @@ import os
 import runpy
 import sys
 import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.machinery import (
     BYTECODE_SUFFIXES,
@@ -39,6 +39,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.linux.readers import Readers
 from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.run_files.redaction import is_harmless
 from everstep.trainer.config.script import Script
 
 ARCHIVE: Final = "EVERSTEP_CODE"
@@ -60,6 +61,9 @@ class Import(msgspec.Struct, frozen=True):
     prepended: tuple[str, ...] = ()
     """The directories that it had put at the front of `sys.path`."""
     appended: tuple[str, ...] = ()
+    withheld: tuple[str, ...] = ()
+    """The further variables that it had set, whose values were not stored. A rank that has
+    preloaded without them notices that, and starts again without preloading."""
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -104,6 +108,33 @@ class Snapshot(msgspec.Struct, frozen=True):
             together = xxh3_64_hexdigest(repr(rest).encode())
             digests[f"a file beyond the first {MOST_DIGESTS}"] = together
         return digests
+
+    def storable(self) -> Snapshot:
+        """Return the snapshot for a file or etcd, with the values of only harmless variables."""
+        imports = []
+        for each in self.imports:
+            values = each.variables.items()
+            kept = {name: it for name, it in values if not it or is_harmless(name, it)}
+            withheld = *each.withheld, *sorted(each.variables.keys() - kept)
+            imports.append(msgspec.structs.replace(each, variables=kept, withheld=withheld))
+        return msgspec.structs.replace(self, imports=tuple(imports))
+
+    @property
+    def lacks_values(self) -> bool:
+        """Whether the snapshot was stored without the values of some variables."""
+        return any(each.withheld for each in self.imports)
+
+    def with_values_of(self, read: Sequence[Import]) -> Snapshot:
+        """Fill in the withheld values from the imports of another read of the script, if any."""
+        if not read or not self.lacks_values:
+            return self
+        known = {(each.module, each.names): each.variables for each in read}
+        imports = []
+        for each in self.imports:
+            values = known.get((each.module, each.names), read[-1].variables)
+            variables = each.variables | {it: values[it] for it in each.withheld if it in values}
+            imports.append(msgspec.structs.replace(each, variables=variables, withheld=()))
+        return msgspec.structs.replace(self, imports=tuple(imports))
 
     def archive(self) -> bytes:
         """Return the snapshot as a ZIP file, from which a user can also extract the files."""

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import torch
 
+from everstep.elastic.run_files.redaction import redacted
 from everstep.health.error_causes import device_error
 
 FRAMES = 5
@@ -48,6 +49,6 @@ def users_frames(error: BaseException) -> list[traceback.FrameSummary]:
 
 
 def users_traceback(error: BaseException) -> str:
-    """Format an error with its last few frames in the user's code."""
+    """Format an error with its last few frames in the user's code, and without secrets."""
     frames = traceback.format_list(users_frames(error)[-FRAMES:])
-    return "".join([*frames, *traceback.format_exception_only(error)]).rstrip()
+    return redacted("".join([*frames, *traceback.format_exception_only(error)]).rstrip())

@@ -39,8 +39,8 @@ from rich.text import Text
 from everstep.elastic.config.differences import differing
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import DamagedFile, parse, read_lines
+from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
 from everstep.health.formatting import step_name, step_noun
-from everstep.trainer.views.redaction import secrets_of_config, without_secrets
 
 
 @dataclass(frozen=True, slots=True)

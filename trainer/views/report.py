@@ -34,6 +34,12 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.incident import Incident, time_of_day
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.redaction import (
+    secrets_of_command,
+    secrets_of_config,
+    secrets_of_environment,
+    without_secrets,
+)
 from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
@@ -63,12 +69,6 @@ from everstep.trainer.views.progress_text import (
     snapshots_of,
 )
 from everstep.trainer.views.recoveries_text import STAGES, stage_times, what_was_kept
-from everstep.trainer.views.redaction import (
-    secrets_of_command,
-    secrets_of_config,
-    secrets_of_environment,
-    without_secrets,
-)
 from everstep.trainer.views.spikes_text import batch_names, rollback_of
 from everstep.trainer.views.status import open_run, status_now
 from everstep.trainer.views.status_rows import protection_of
@@ -289,8 +289,7 @@ def _read(run_dir: Path) -> _Run:
             if isinstance(batch, CheckpointEntry):
                 run.add_save(batch)
             elif isinstance(batch, RestartEntry) and batch.changed:
-                for arguments in batch.changed.get("script.arguments", ()):
-                    run.secrets |= secrets_of_command(arguments or ())
+                run.secrets |= secrets_of_config(batch.changed)
         elif isinstance(batch, UpdateRequestedEntry):
             run.secrets |= secrets_of_command(batch.arguments)
         elif isinstance(batch, RollbackEntry) or (
@@ -598,7 +597,8 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
 def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:
     def shown(settings: Mapping[str, Any]) -> str:
         # YAML may quote or fold a secret, after which it would not be found.
-        return escape(yaml.safe_dump(without_secrets(dict(settings), secrets), sort_keys=False))
+        hidden = without_secrets(dict(settings), secrets | secrets_of_config(settings))
+        return escape(yaml.safe_dump(hidden, sort_keys=False))
 
     config = read_config(run_dir)
     if not config:

@@ -21,6 +21,7 @@ from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.not_started import why_not_started
+from everstep.elastic.run_files.redaction import secrets_of_config, without_secrets
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
@@ -30,7 +31,6 @@ from everstep.trainer.views.console import console
 from everstep.trainer.views.progress_text import (
     line_of,
 )
-from everstep.trainer.views.redaction import secrets_of_command, secrets_of_config, without_secrets
 from everstep.trainer.views.status_rows import newest_step, status_rows
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ def read_store(config: RunConfig) -> JobStatus:
         async with open_store(config.store, Path(os.devnull)) as store:
             return await stored_status(store, config.job, HostClocks("").wall(), obstacles)
 
-    secrets = secrets_of_command(config.script.arguments)
+    secrets = secrets_of_config(config.model_dump())
     return without_secrets(asyncio.run(read()), secrets)
 
 
@@ -136,8 +136,7 @@ def status_now(stats: JobStats, run_dir: Path) -> JobStatus:
     is_down = status.condition in (*ENDED, Condition.SILENT, Condition.STARTING)
     why = why_not_started(run_dir) if is_down else ""
     status = replace(status, fewest_replicas=groups * together, not_started=why or None)
-    secrets = secrets_of_config(config)
-    secrets |= secrets_of_command(stats.updated.get("script.arguments", ()))
+    secrets = secrets_of_config(config) | secrets_of_config(stats.updated)
     return without_secrets(status, secrets)
 
 

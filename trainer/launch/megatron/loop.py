@@ -16,13 +16,15 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.megatron.choice import choose_on_nodes
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.protocol.updates import UpdateRequested
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.launch.job_code import unread_code
+from everstep.trainer.launch.job_code import final_code, unread_code
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
+from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.hints import job_code
@@ -36,6 +38,7 @@ from everstep.trainer.launch.run_spec import common_spec, for_workers
 from everstep.trainer.megatron_loop import entry
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
+from everstep.trainer.script import snapshot
 from everstep.trainer.views.plan_formatting import after_a_loss
 from everstep.trainer.views.plan_megatron import memory_warning
 from everstep.trainer.views.progress_text import no_snapshots
@@ -113,6 +116,12 @@ class MegatronLoop(Loop[MegatronStart]):
         return start_problems(found, self.config, run_dir)
 
     def _code(self, role: Role) -> Code | None:
+        script = self.config.script.called
+        kept = snapshot.current()
+        if role.nodes and script and kept and kept.lacks_values:
+            # Only the script knows where its secrets are. Without them, nothing is preloaded.
+            with suppress(ModelRefused):
+                final_code((), (), megatron_flags.read_flags(script).imports)
         # Importing the script may need a GPU's driver, which a controller's own host may lack.
         may_read = role.nodes or role.is_launched
         return job_code(self.config) if may_read else unread_code(self.config)

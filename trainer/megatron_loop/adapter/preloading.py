@@ -27,8 +27,6 @@ from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP
 from everstep.trainer.script.snapshot import Import
 
 _OF_CUDA: Final = re.compile(r"CUDA_(?!VISIBLE)|PYTORCH_(\w+_)?ALLOC_CONF")
-_SECRET: Final = re.compile(r"(^|_)((API)?KEY|TOKEN|SECRET|PASSWORD|CREDENTIALS)(_|$)")
-"""The variables that are left out of the record, which is stored in the run directory."""
 
 
 @contextmanager
@@ -261,7 +259,7 @@ def _other_file(module: str) -> str:
 
 def _changes_since(before: Mapping[str, str]) -> dict[str, str | None]:
     changed = {name for name, _ in before.items() ^ os.environ.items()}
-    return {name: os.environ.get(name) for name in sorted(changed) if not _SECRET.search(name)}
+    return {name: os.environ.get(name) for name in sorted(changed)}
 
 
 def _differing(variables: Mapping[str, str | None]) -> list[str]:

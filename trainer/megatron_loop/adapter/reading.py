@@ -25,6 +25,7 @@ from typing import Any, Final, NoReturn
 
 import torch
 
+from everstep.elastic.run_files.redaction import redacted
 from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.script import Script
@@ -130,7 +131,8 @@ def _outcome_after(
         problem = f"{script.path} exited before training began: {error.code or 0}"
     if is_invalid or isinstance(error, _BadArguments):
         return refusal_for(error, problem)
-    said, frames, args = " ".join(str(error).split()), users_frames(error), parsed_flags()
+    said = " ".join(redacted(str(error)).split())
+    frames, args = users_frames(error), parsed_flags()
     found.error = f"{type(error).__name__}: {said}"
     if args is not None and (isinstance(error, ImportError) or _LACKS_HERE.search(said)):
         if not _precede_pretrain(frames):

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import torch.distributed as dist
 
 from everstep.elastic.checkpoint.retries import StorageUnreadable
+from everstep.elastic.run_files.redaction import redacted
 from everstep.elastic.snapshots import client
 from everstep.health.error_causes import (
     NCCL_MISUSE,
@@ -72,7 +73,8 @@ OWN_EXITS = (Paused, Interrupted, PeerLost, Stopped, Dismissed, GuestUnfit, Stat
 
 def describe(error: BaseException) -> str:
     """Return an exception's type and message, shortened for a report to the controller."""
-    text = "".join(traceback.format_exception_only(error)).strip()
+    # A secret that is cut in two could not be redacted later.
+    text = redacted("".join(traceback.format_exception_only(error)).strip())
     if len(text) > MOST_ERROR_CHARACTERS:
         # torch's errors of checkpoints quote whole tracebacks, which end with the reason.
         text = f"{text[: MOST_ERROR_CHARACTERS // 2]} ... {text[-MOST_ERROR_CHARACTERS // 2 :]}"

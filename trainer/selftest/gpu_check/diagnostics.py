@@ -15,9 +15,9 @@ from pathlib import Path
 import psutil
 
 import everstep
+from everstep.elastic.run_files.redaction import REDACTED, SECRET_NAME
 from everstep.trainer.config.versions import installed_version
 from everstep.trainer.selftest.commands import log_tail
-from everstep.trainer.views.redaction import REDACTED, SECRET_NAME
 
 PACKAGES = re.compile(
     r"torch$|nvidia|transformer.engine|flash.attn|apex|(pytorch.)?triton|numpy|grpcio|protobuf"

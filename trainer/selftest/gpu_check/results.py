@@ -14,6 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from everstep.elastic.run_files.redaction import secrets_of_environment, without_secrets
 from everstep.trainer.selftest.gpu_check import diagnostics, remedies, skips
 from everstep.trainer.selftest.gpu_check.session import (
     CheckRefused,
@@ -22,7 +23,6 @@ from everstep.trainer.selftest.gpu_check.session import (
     Row,
     Verdict,
 )
-from everstep.trainer.views.redaction import secrets_of_environment, without_secrets
 
 
 class Results:

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from everstep.trainer.megatron_loop.adapter import imports, preloading
+from everstep.trainer.script.snapshot import Snapshot
 
 LOOP = "import megatron.training"
 FORK = "sys.path.insert(0, 'fork')"
@@ -125,6 +126,10 @@ def test_a_rank_notices_a_script_that_acts_differently_than_in_the_read(in_read,
     assert word in reasons[0]
 
 
-def test_secrets_are_not_recorded():
-    (seen,) = record("os.environ.update(HF_TOKEN='a', WANDB_API_KEY='b', MODE='c')", LOOP)
-    assert seen.variables == {"MODE": "c"}
+def test_a_rank_notices_that_it_has_preloaded_without_a_withheld_value():
+    lines = "os.environ['MODE'] = 'fast'", LOOP
+    seen = Snapshot("", "", imports=tuple(record(*lines))).storable().imports
+    preloading.preload(seen)
+    with preloading.checking_imports(seen, (reasons := []).append):
+        run(*lines)
+    assert "MODE" in reasons[0]

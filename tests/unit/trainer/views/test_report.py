@@ -247,6 +247,25 @@ def test_report_and_status_hide_the_secrets_of_the_command(
         assert "[redacted]" in text and "hush" not in text
 
 
+def test_report_hides_the_secrets_of_any_setting(tmp_path: Path) -> None:
+    wrappers = [["env", "HF_TOKEN=hush-1"], ["env", "HF_TOKEN=hush-2"]]
+    journal: Entries = [
+        {"event": "start", "at": 100.0},
+        {"event": "restart", "at": 102.0, "changed": {"script.wrapper": wrappers}},
+        {"event": "finish", "at": 103.0, "outcome": "halted", "reason": "hush-1"},
+    ]
+    write(tmp_path, journal, [])
+    settings = {
+        "script": {"wrapper": wrappers[1]},
+        "megatron": {"resume_arguments": "--hub-token hush-3"},
+        "model": {"options": {"api_key": "hush-4"}},
+        "store": {"key": "client.key"},
+    }
+    (tmp_path / "config.yaml").write_text(json.dumps(settings))
+    page = report(tmp_path)
+    assert "hush" not in page and "client.key" in page
+
+
 def test_report_hides_the_secrets_of_earlier_commands_and_updates(tmp_path: Path) -> None:
     journal: Entries = [
         {"event": "start", "at": 100.0},

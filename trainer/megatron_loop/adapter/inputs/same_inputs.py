@@ -18,6 +18,7 @@ from functools import reduce
 from pathlib import Path
 from typing import Any, Final
 
+from everstep.elastic.run_files.redaction import secrets_of_environment, without_secrets
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, is_path, literals
@@ -54,7 +55,7 @@ class SameInputs:
         if self._has_flags:
             return
         self._has_flags = True
-        values = literals(dict(_fields(settings)))
+        values = _storable(literals(dict(_fields(settings))))
         names = self._baseline.compare("flags", values)
         self._other_paths = [name for name in names if is_path(name, values[name])]
         kept = [name for name in names if name not in self._other_paths]
@@ -66,7 +67,7 @@ class SameInputs:
         if flags is not None and not self._has_begun:
             parsed = literals(vars(library.current().parsed_arguments()))
             values = literals({name: getattr(flags, name) for name in parsed})
-            own = {name: it for name, it in values.items() if it != parsed[name]}
+            own = _storable({name: it for name, it in values.items() if it != parsed[name]})
             names = self._baseline.compare("container", own)
             kept = [name for name in names if not is_path(name, own[name])]
             _assign(flags, self._baseline.keep("container", kept))
@@ -123,6 +124,12 @@ class SameInputs:
             self._baseline.warn("flags", paths)
             self._baseline.training_begins()
         return call()
+
+
+def _storable(values: Values) -> Values:
+    """Leave out the flags with a secret, such as a token whose default is a variable's value."""
+    shown = without_secrets(values, secrets_of_environment())
+    return {name: it for name, it in values.items() if shown[name] == it}
 
 
 def _fields(settings: Any, depth: int = 2) -> Iterator[tuple[str, object]]:

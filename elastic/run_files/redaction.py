@@ -1,0 +1,173 @@
+"""Keeps secrets out of a run's errors and files, and out of reports that users pass on.
+
+An error is redacted where it leaves its process, since only that process knows the variables that
+the script has loaded. The agent does so for what it reads from a worker's log or a command's
+output. The journal, metrics and alerts thus never see the secret. Reports also hide the secrets in
+the settings, which a run has to store.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cache
+from typing import Any, TypeVar, cast
+
+from msgspec import Struct, structs
+
+from everstep.health.error_causes import signs_in
+
+Data = TypeVar("Data")
+Message = TypeVar("Message", bound=Struct)
+SECRET_NAME = re.compile(
+    r"TOKEN(?!IZER)|SECRET|PASS|_PWD|CREDENTIAL|KEY|AUTH(?!OR)|COOKIE|WEBHOOK|_DSN|_PAT$|JWT"
+    r"|AUTHORIZATION|SIGNATURE|^SIG$|CONNECTION_STRING",
+    re.I,
+)
+OF_TRAINING = re.compile(
+    r"TOKEN(S|IZ|_(DISPATCH|DROP|ID|INDEX|LEN))|TIKTOKEN"
+    r"|(?<![A-Z])(PER|BOS|EO[DS]|PAD|IMAGE|FIM_[A-Z]+)_TOKEN"
+    r"|(JSON|INPUT|LABEL|TEXT)_KEY|KEY_(VALUE|LAYER|PREFIX)",
+    re.I,
+)
+"""The parts of a name that only look as if it had a secret."""
+NAMED_VALUE = re.compile(
+    r"""(?<![\w.-]) (?=
+        (-[\w.-]+ | [\w.-]+(?=["']?[=:]))  # Only a flag is followed by a mere space.
+        (?:["']?[=:]\ * | \ +)
+        ("[^"]*" | '[^']*' | (?:(?:Bearer|Basic|Token)\ )?[^\s,;&}]+)
+    )""",
+    re.VERBOSE,
+)
+"""A name and its value within one argument, such as JSON, a URL or a shell's command line."""
+SHORTEST_SECRET = 6
+"""Shorter values are switches such as `1` or `false`, whose removal would garble the logs."""
+USER_IN_URL = re.compile(r"(?<=://)[^/\s]+(?=@)")
+PATH_OF_URL = re.compile(r"^https?://[^/]+(/\S+)")
+IN_QUERY = re.compile(r"""(?<=[?&])([\w.-]+)=[^\s&"'<>),]+""")
+BEARER = re.compile(r"(?<=Bearer )[\w.~+/=-]{16,}")
+PLAIN_WORDS = re.compile("[A-Za-z ]+")
+OF_LIBRARIES = re.compile(
+    "(CUDA|CUBLAS|CUDNN|NCCL|OFI_NCCL|FI|UCX|GLOO|NVSHMEM|NVTE|TRITON|OMP|MKL|TOKENIZERS"
+    "|TORCH|PYTORCH|TORCHDYNAMO|TORCHINDUCTOR)_"
+)
+"""The prefixes of the variables whose values may be stored."""
+ERROR_FIELD = re.compile(r"error|traceback|detail|reason|problem|defect|why_\w+|relaunch")
+"""The fields in which a worker's messages may quote an error."""
+REDACTED = "[redacted]"
+
+
+def is_harmless(name: str, value: str) -> bool:
+    """Return whether an environment variable is known to hold no secret."""
+    is_listed = OF_LIBRARIES.match(name) is not None
+    return is_listed and not _names_secret(name) and without_secrets(value, ()) == value
+
+
+def secrets_of_variables(variables: Mapping[str, str | None]) -> set[str]:
+    """Return the values of the secret variables, and the parts that errors may quote alone."""
+    secrets = set()
+    for name in filter(_names_secret, variables):
+        if value := variables.get(name):
+            secrets |= {value, *PATH_OF_URL.findall(value), *secrets_of_command([value])}
+    return secrets
+
+
+def secrets_of_environment() -> set[str]:
+    """Return the secrets in this process's variables."""
+    return secrets_of_variables(os.environ)
+
+
+def secrets_of_command(arguments: Sequence[str]) -> set[str]:
+    """Return the values that a command line gives under the name of a secret."""
+    return {
+        value
+        for name, value in _named_values(arguments)
+        if _names_secret(name) and not value.startswith("--")
+    }
+
+
+def secrets_of_config(config: Mapping[str, Any]) -> set[str]:
+    """Return the secrets in any of a run's settings, which may be nested or have dotted names."""
+    return {secret for name, value in config.items() for secret in _of_setting(str(name), value)}
+
+
+def _of_setting(name: str, value: object) -> set[str]:
+    if isinstance(value, Mapping):
+        return secrets_of_config(value)
+    if isinstance(value, list | tuple):
+        secrets = secrets_of_command([it for it in value if isinstance(it, str)])
+        return secrets.union(*(_of_setting(name, it) for it in value))
+    if not isinstance(value, str):
+        return set()
+    # everstep's own settings of these names only say where a secret is.
+    is_secret = _names_secret(name) and name.rpartition(".")[2] not in ("key", "password_env")
+    return {value} if is_secret else secrets_of_command([value])
+
+
+def _names_secret(name: str) -> bool:
+    return bool(SECRET_NAME.search(OF_TRAINING.sub("", name.replace("-", "_"))))
+
+
+def _named_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    flag = ""
+    for word in map(str, arguments):
+        yield flag, word
+        if assignment := re.fullmatch(r"([\w.+-]+)=(.*)", word, re.S):
+            yield assignment[1], assignment[2]
+            flag = ""
+        elif word.startswith("-"):
+            flag = word
+        yield from ((name, value.strip("\"'")) for name, value in NAMED_VALUE.findall(word))
+
+
+def redacted(data: Data, others: Collection[str] = ()) -> Data:
+    """Return `data` without the secrets of this process's variables and command, or `others`."""
+    own = secrets_of_environment() | secrets_of_command(sys.argv)
+    return without_secrets(data, own.union(others))
+
+
+def with_redacted_errors(message: Message, others: Collection[str] = ()) -> Message:
+    """Redact the errors in a message. The job acts on its other fields, so those must stay."""
+    for name in _error_fields(message.__struct_fields__):
+        if value := getattr(message, name):
+            if isinstance(value, Struct):
+                value = with_redacted_errors(value, others)
+            else:
+                value = redacted(value, others)
+            message = structs.replace(message, **{name: value})
+    return message
+
+
+@cache
+def _error_fields(names: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(filter(ERROR_FIELD.fullmatch, names))
+
+
+def without_secrets(data: Data, secrets: Collection[str]) -> Data:
+    """Return a copy of `data` whose strings have neither `secrets` nor the credentials of URLs."""
+    # The end of a log may have only some lines of a private key.
+    lines = {line for it in secrets for line in it.splitlines() if len(line) >= SHORTEST_SECRET}
+    return cast(Data, _redacted(data, sorted(lines, key=lambda line: (-len(line), line))))
+
+
+def _redacted(data: Any, secrets: list[str]) -> Any:
+    if isinstance(data, Struct):
+        return structs.replace(data, **_redacted(structs.asdict(data), secrets))
+    if isinstance(data, dict):
+        return {key: _redacted(value, secrets) for key, value in data.items()}
+    if type(data) in (list, tuple):
+        return type(data)(_redacted(item, secrets) for item in data)
+    return _redacted_text(data, secrets) if type(data) is str else data
+
+
+def _redacted_text(text: str, secrets: list[str]) -> str:
+    for secret in filter(text.__contains__, secrets):
+        hidden = text.replace(secret, REDACTED)
+        # With KEYRING_BACKEND=memory, "out of memory" must still be recognized.
+        if not PLAIN_WORDS.fullmatch(secret) or signs_in(hidden) == signs_in(text):
+            text = hidden
+    text = IN_QUERY.sub(lambda it: f"{it[1]}={REDACTED}" if _names_secret(it[1]) else it[0], text)
+    text = BEARER.sub(REDACTED, text)
+    return USER_IN_URL.sub(REDACTED, text)
