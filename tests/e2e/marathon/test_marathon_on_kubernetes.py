@@ -28,6 +28,7 @@ from tests.e2e.marathon.on_kubernetes import (
     schedule,
 )
 from tests.e2e.marathon.stock import prepare
+from tests.harm.oracle import SECRETS, no_harm
 
 __all__ = ["cluster"]
 
@@ -61,11 +62,10 @@ def test_an_old_run_ends_like_torchrun_after_evictions_and_lost_nodes(cluster, t
 
     def environment(pod):
         found = drivers.environment(pod)
-        return found and found | node_variables()
+        return found and found | node_variables() | SECRETS
 
-    with Kubelet(
-        cluster, CLUSTER_NODES, tmp_path, gpus=1, environment=environment
-    ).serving() as kubelet:
+    nodes = Kubelet(cluster, CLUSTER_NODES, tmp_path, gpus=1, environment=environment)
+    with no_harm(job.folder, run.folder, *job.flags), nodes.serving() as kubelet:
         installed = InstalledJob(Release(cluster, kubelet, values_of_the_manual(job)), drivers)
         course = Course(job, installed)
 

@@ -26,6 +26,7 @@ from tests.e2e.marathon.on_slurm import (
 )
 from tests.e2e.marathon.stock import prepare
 from tests.e2e.slurm.conftest import slurm
+from tests.harm.oracle import SECRETS, no_harm
 
 __all__ = ["slurm"]
 
@@ -54,13 +55,14 @@ def test_an_old_run_ends_like_torchrun_after_many_allocations(slurm, tmp_path):
     job = Job(tmp_path)
     prepare(job)
     run = OldRun(tmp_path / "runs/gpt", "pretrain-recorded")
-    slurm.environment |= node_variables()
+    slurm.environment |= node_variables() | SECRETS
     slurm.environment["PATH"] = f"{EVERSTEP.parent}:{os.environ['PATH']}"
     slurm.environment["ARGS"] = " ".join([*job.flags, ASYNCHRONOUS])
-    batch_job = BatchJob(slurm, script_of_the_manual(job.script), tmp_path)
-    course = Course(job, batch_job)
+    with no_harm(job.folder, run.folder, *job.flags):
+        batch_job = BatchJob(slurm, script_of_the_manual(job.script), tmp_path)
+        course = Course(job, batch_job)
 
-    assert course.run(troubles) == "COMPLETED 0:0", batch_job.logs()
+        assert course.run(troubles) == "COMPLETED 0:0", batch_job.logs()
 
     run.check(job)
     named = [node for each in run.entries("pair_test") for node in each["bad_nodes"]]

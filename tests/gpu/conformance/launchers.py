@@ -30,6 +30,8 @@ from tests.gpu.megatron_loop.jobs import SETTINGS
 from tests.gpu.stock_megatron import bridge
 from tests.gpu.stock_megatron.jobs import SMALL
 from tests.gpu.stock_megatron.oracle import LIMIT_SECONDS, server, words
+from tests.harm.flags import Flags
+from tests.harm.oracle import SECRETS, no_harm
 
 HERE = Path(__file__).parent
 SOURCES = (
@@ -39,6 +41,13 @@ SOURCES = (
 )
 MODEL = """--num-layers 1 --micro-batch-size 1 --global-batch-size 2 --lr-decay-iters 20
 --tokenizer-type NullTokenizer --data-args-path blend.txt --data-cache-path cache --split 6,2,2"""
+FLAGS_OF_HABITS = {
+    "prunes_checkpoints": "--most-recent-k 1",
+    "changes_its_directory": "--save outputs/saved --load outputs/saved",
+    "resumes_if_save_exists": "--load base",
+    "stages_its_checkpoint": "--pretrained-checkpoint base",
+}
+"""What these habits do with checkpoints, as flags for the do-no-harm oracle."""
 
 
 def play(scenario, launch, folder):
@@ -98,6 +107,7 @@ def everstep(scenario, start, command, job, record, patches=()):
     if scenario.nodes > 1:
         nodes = [f"{size} --master-addr 127.0.0.1 --node-rank {n}" for n in range(scenario.nodes)]
     with ExitStack() as stack:
+        stack.enter_context(_oracle(scenario, start, command, job))
         stack.enter_context(bridge.with_bridge() if scenario.bridge else nullcontext())
         stack.enter_context(patch.dict(os.environ, _variables(record)))
         stack.enter_context(chdir(job))
@@ -118,6 +128,15 @@ def everstep(scenario, start, command, job, record, patches=()):
         if start.loses_a_gpu:
             _attend_to_the_gpu(launchers[0], job, record)
         return [each.wait(LIMIT_SECONDS) for each in launchers]
+
+
+def _oracle(scenario, start, command, job):
+    habits = scenario.habits.split()
+    flags = *command, *(FLAGS_OF_HABITS.get(each, "") for each in habits)
+    run_dir = Path(Flags(flags).text("save"), "run")
+    # These must find the folders as the user has left them.
+    needs_absence = start.dry_run or "resumes_if_save_exists" in habits
+    return no_harm(job, run_dir, *flags, makes_folders=not needs_absence)
 
 
 def _attend_to_the_gpu(launcher, job, record):
@@ -153,7 +172,7 @@ def _variables(record):
     path = os.pathsep.join(map(str, [Path(sys.executable).parent, os.environ["PATH"], *etcd]))
     own = {"RECORD": str(record), "PATH": path, "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
     own[hardware.FOLDER] = str(record / "hardware")
-    return variables(MOST_GPUS, transformer_engine=True) | own
+    return variables(MOST_GPUS, transformer_engine=True) | own | SECRETS
 
 
 def _note_launchers(record, pids):

@@ -26,6 +26,7 @@ HIDDEN, FFN, GROUP_ROWS, VOCABULARY, LAYERS = 32, 64, 16, 128, 2
 
 
 def run_recipe(folder, *overrides, script=RECIPE, **options):
+    options.setdefault("built_in", "--save saved --load saved --save-interval 3")
     with bridge.with_bridge():
         return run_job(folder, *overrides, script=script, transformer_engine=True, **options)
 

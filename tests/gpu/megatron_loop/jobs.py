@@ -20,6 +20,7 @@ from tests.emulator.environment import variables
 from tests.gpu.stock_megatron import results
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, connections
+from tests.harm.oracle import SECRETS, no_harm
 
 # Its large matmuls would take a minute of a CPU.
 NO_BURN_IN = "health.burn_in='off'"
@@ -75,10 +76,13 @@ def run_job(
     patches=(),
     options="--loop megatron",
     burn_in=False,
+    built_in="",
+    damages=(),
 ):
     """Run a job with `gpus` on each node, `spares` among them all, in `folder`.
 
-    The same call resumes it. `settings` are for --set, and `patches` as in `run_everstep`.
+    The same call resumes it. `settings` are for --set, and `patches` as in `run_everstep`. The job
+    runs under `no_harm`, which gets `damages`, and the checkpoint flags `built_in` to the script.
     """
     folder = Path(folder).resolve()
     folder.mkdir(parents=True, exist_ok=True)
@@ -91,9 +95,11 @@ def run_job(
         settings = [each for each in settings if each != NO_BURN_IN]
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
     environment = variables(MOST_GPUS, transformer_engine=transformer_engine)
-    environment |= {reports.VARIABLE: str(reported), **connections(*flags)}
+    environment |= {reports.VARIABLE: str(reported), **connections(*flags), **SECRETS}
     patches = (partial(os.chdir, folder), partial(record_ranks, folder), *patches)
-    with patch.dict(os.environ, environment), tempfile.TemporaryDirectory() as broken:
+    trains = "--dry-run" not in options
+    oracle = no_harm(folder, "run", built_in, *flags, damages=damages, makes_folders=trains)
+    with oracle, patch.dict(os.environ, environment), tempfile.TemporaryDirectory() as broken:
         if hardware.FOLDER not in os.environ:
             os.environ[hardware.FOLDER] = broken
             patches = (partial(kill_removed_gpus, Path(broken), gpus), *patches)

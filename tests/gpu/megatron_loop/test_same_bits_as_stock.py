@@ -169,6 +169,7 @@ def test_a_job_whose_only_checkpoint_is_damaged_halts(tmp_path):
         "--load saved",
         faults=[kill(4, "backward", 1, heal_at_step=0)],
         patches=[partial(lose_memory_with_workers, 0), partial(cut_checkpoint, 3)],
+        damages=["saved/iter_0000003"],
         transformer_engine=True,
     )
     assert "does not return to its initial weights" in job.entries("halt")[0]["reason"]

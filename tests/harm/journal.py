@@ -1,0 +1,45 @@
+"""What a run's journal says about its checkpoints. A position in it is a number of bytes."""
+
+import json
+from contextlib import suppress
+
+
+class Journal:
+    def __init__(self, run_dir):
+        self._path = run_dir / "journal.jsonl"
+
+    def position(self):
+        with suppress(OSError):
+            return self._path.stat().st_size
+        return 0
+
+    def checkpoints(self, since=0):
+        """For each iteration that was saved, those whose lost saves it replaces."""
+        return {
+            entry["step"] + 1: [step + 1 for step in entry.get("replaces", ())]
+            for entry in self._entries(since)
+            if entry["event"] == "checkpoint"
+        }
+
+    def goes_back(self, before, since):
+        """Whether an entry after the position `since` returns to an iteration below `before`."""
+        returns = []
+        for entry in self._entries(since):
+            match entry:
+                case {"event": "rollback", "resume_step": iteration}:
+                    returns.append(iteration)
+                case {"event": "steps_corrupt", "step": iteration}:
+                    returns.append(iteration)
+                # Starting over is no reason, and without hooks every plan names iteration 0.
+                case {"event": "plan", "resume_step": iteration} if iteration:
+                    returns.append(iteration)
+        return any(iteration < before for iteration in returns)
+
+    def _entries(self, since):
+        content = self._path.read_bytes() if self._path.is_file() else b""
+        start = content.rfind(b"\n", 0, since) + 1
+        for line in content[start:].splitlines():
+            with suppress(ValueError):
+                entry = json.loads(line)
+                if "event" in entry:
+                    yield entry
