@@ -10,6 +10,7 @@ import socket
 from pathlib import Path
 
 from everstep.elastic.run_files.lines import replace_file
+from everstep.elastic.run_files.ownership import check_replaceable
 
 
 def write_target(run_dir: Path, name: str, role: str, address: str, port: int) -> None:
@@ -20,5 +21,6 @@ def write_target(run_dir: Path, name: str, role: str, address: str, port: int) -
     # job on this host can refuse to answer for this one.
     labels = {"everstep": role, "__param_run": str(run_dir)}
     path = run_dir / "prometheus" / f"{name}.json"
+    check_replaceable(run_dir, [f"prometheus/{path.name}"])
     path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(path, json.dumps([{"targets": [target], "labels": labels}]).encode())

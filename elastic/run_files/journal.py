@@ -77,6 +77,7 @@ from everstep.elastic.run_files.lines import (
     replace_file,
     start_of_recent,
 )
+from everstep.elastic.run_files.ownership import check_replaceable, is_ours
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, SUMMARY, write_missing
 from everstep.elastic.run_files.steps import (
     CommittedStep,
@@ -164,7 +165,7 @@ class Recorder:
     @property
     def is_concluded(self) -> bool:
         """Whether the summary, the last file of a run, is written."""
-        return (self.run_dir / SUMMARY).exists()
+        return is_ours(self.run_dir, SUMMARY)
 
     def has_recorded(self, finish: Finish) -> bool:
         """Return whether the journal already says that this launch has ended in this way."""
@@ -289,6 +290,7 @@ class Recorder:
         if self._outcome is None:
             return
         self._trained_file.remove()
+        check_replaceable(self.run_dir, [SUMMARY])
         summary = summarize(self.run_dir, self._job, self._outcome)
         encoded = msgspec.json.format(msgspec.json.encode(summary), indent=2)
         replace_file(self.run_dir / SUMMARY, encoded + b"\n", self._open_file)

@@ -53,10 +53,13 @@ class FollowedDir:
     def _lead_to(self, now: Path) -> None:
         """Replace the run directory's old path with a symbolic link to its new location, `now`.
 
-        Does nothing if another run uses the old path.
+        Does nothing if another run or a user's link uses the old path.
         """
         path = self._path
         if now == path or (path / JOURNAL).exists() or (path / LOCK).exists():
+            return
+        if path.is_symlink() and path.exists():
+            # A link of ours leads to the run, or nowhere after a second rename.
             return
         with suppress(OSError):  # The next line retries.
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,21 +1,22 @@
 """Locking a run directory, and preparing it for a new or a resumed run.
 
 The launcher holds a lock on the directory, which the kernel releases however the launcher ends. If
-a run is rejected before it starts, a previously unused directory is left as it was.
+a run is rejected before it starts, a previously unused directory is left as it was. The directory
+may have the user's files too, which `ownership` tells from the run's.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
+from everstep.elastic.run_files import ownership
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
 
 INPUTS = ("config.yaml", "faults.yaml", "model.json")
@@ -24,12 +25,10 @@ JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
 SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
 TRAINED = "trained.json"
-CACHES = ("figures*.cache", "journal.*.cache", "metrics.*.cache")
 CODE_FILE = "code.zip"
 """The file with the saved copy of the user's code. Processes that join the job later run this copy.
 """
 BATCHES = "batches"
-PARTS = (*RECORDS, *CACHES, TRAINED, CODE_FILE, *INPUTS, BATCHES, "logs", "injected", "prometheus")
 LOCK = "launcher.lock"
 
 
@@ -72,13 +71,14 @@ def held(path: Path) -> Iterator[None]:
     lock, was_there = None, path.exists()
     with suppress(OSError):
         path.mkdir(parents=True, exist_ok=True)
+        ownership.check_replaceable(path, [LOCK], ownership.LOCK_FILE)
         lock = _lock(path)
     try:
         yield
     finally:
         if not (path / JOURNAL).exists():
             with suppress(OSError):
-                (path / LOCK).unlink()
+                ownership.remove_named(path, [LOCK], ownership.LOCK_FILE)
                 if not was_there:
                     _remove_if_empty(path)
         if lock is not None:
@@ -107,52 +107,69 @@ def launcher_of(path: Path) -> Launcher:
 
 def check_free(path: Path) -> None:
     """Raise RunDirTaken if a run is in `path`."""
-    if taken := [name for name in RECORDS if (path / name).exists()]:
+    if taken := [name for name in RECORDS if ownership.is_ours(path, name)]:
         raise RunDirTaken(
             f"{path} already contains a run ({', '.join(taken)}). Choose another --run-dir, or "
             "move that directory."
         )
 
 
-def clear(path: Path) -> None:
-    """Remove the run in `path`, including the checkpoints in that directory."""
-    _remove(path, (*PARTS, CHECKPOINTS))
+def check_usable(path: Path, inputs: Iterable[str]) -> None:
+    """Raise ForeignFile if a job with these input files would write to a file of the user."""
+    names = [*inputs, LOCK]
+    if not ownership.is_ours(path, JOURNAL):
+        # A run that has begun does without the last two, whose names its script may have taken.
+        names += [JOURNAL, STEPS, SUMMARY, TRAINED]
+    ownership.check_replaceable(path, names, {**ownership.RUN, **ownership.LOCK_FILE})
+
+
+def clear_for_demo(path: Path) -> None:
+    """Remove an earlier demo's run and checkpoints. Raises ForeignFile if they are another's."""
+    ownership.check_demo(path)
+    (path / ownership.DEMO_MARK).touch()
+    ownership.remove(path, {**ownership.DEMO_CHECKPOINTS, **ownership.RUN})
 
 
 def claim(path: Path) -> None:
     """Prepare `path` for a new run. Raises RunDirTaken if a run was already started there."""
     check_free(path)
-    _remove(path, PARTS)
+    ownership.remove(path, ownership.RUN, kept_folders=["logs"])
     path.mkdir(parents=True, exist_ok=True)
 
 
 def reopen(path: Path) -> None:
     """Prepare `path` for resuming its run. The journal and the step lines are kept."""
-    _remove(path, (SUMMARY, TRAINED, *INPUTS))
+    ownership.remove_named(path, (SUMMARY, TRAINED, *INPUTS))
 
 
-def release(path: Path) -> None:
+def release(path: Path, *, had_logs: bool) -> None:
     """Remove the files of a run that was rejected before it started, so that it can be retried.
 
-    The files of a run that has started are kept.
+    The files of a run that has started are kept. `had_logs` says whether `logs` was there before.
     """
-    if not (path / JOURNAL).exists():
-        _remove(path, PARTS)
+    if (path / JOURNAL).exists():
+        return
+    ownership.remove(path, ownership.RUN, kept_folders=["logs"])
+    if not had_logs:
+        ownership.remove(path, ownership.SHARED_LOGS)
+        with suppress(OSError):
+            (path / "logs").rmdir()
 
 
 def read_inputs(path: Path) -> dict[str, bytes]:
     """Return the contents of the input files in a run directory, by name."""
-    return {name: (path / name).read_bytes() for name in INPUTS if (path / name).exists()}
+    return {name: (path / name).read_bytes() for name in INPUTS if ownership.is_ours(path, name)}
 
 
 def write_missing(path: Path, inputs: Mapping[str, bytes], open_file: OpenFile = open_file) -> None:
     """Write the input files that are missing from the run directory. Raises OSError."""
     for name, content in inputs.items():
-        if not (path / name).exists():
+        if not (path / name).exists() and not (path / name).is_symlink():
             if name == CODE_FILE:
                 # Its sources may be private.
                 (path / f"{name}.partial").touch(0o600)
-            replace_file(path / name, content, open_file)
+            written = ownership.signed(content) if name.endswith(".yaml") else content
+            replace_file(path / name, written, open_file)
 
 
 def _lock(path: Path) -> int:
@@ -195,12 +212,3 @@ def _remove_if_empty(path: Path) -> None:
     with suppress(FileNotFoundError):
         (path / CHECKPOINTS).rmdir()
     path.rmdir()
-
-
-def _remove(path: Path, names: tuple[str, ...]) -> None:
-    parts = [part for name in names for part in (path.glob(name) if "*" in name else [path / name])]
-    for part in parts:
-        if part.is_dir():
-            shutil.rmtree(part)
-        else:
-            part.unlink(missing_ok=True)

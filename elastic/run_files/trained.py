@@ -15,6 +15,7 @@ from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.messages import StepTrained
 from everstep.elastic.run_files.lines import OpenFile, replace_file
+from everstep.elastic.run_files.ownership import check_replaceable, remove_named
 from everstep.elastic.run_files.run_dir import TRAINED
 
 
@@ -43,6 +44,7 @@ class TrainedFile:
         if notice is not None and notice is not self.known:
             self.known = notice
             with suppress(OSError):
+                check_replaceable(self._path.parent, [TRAINED])
                 replace_file(self._path, encode_entry(notice), open_file)
 
     def read(self) -> list[TrainedNotice]:
@@ -57,4 +59,4 @@ class TrainedFile:
     def remove(self) -> None:
         """Remove the file, because the job has ended."""
         with suppress(OSError):
-            self._path.unlink()
+            remove_named(self._path.parent, [TRAINED])

@@ -23,11 +23,12 @@ from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
+from everstep.elastic.run_files.ownership import ForeignFile
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
     RunDirTaken,
     claim,
-    clear,
+    clear_for_demo,
     held,
     release,
     reopen,
@@ -81,7 +82,7 @@ def run_job(
             if not is_there:
                 holding.enter_context(held(run_dir))
             if existing is Existing.REPLACE:
-                clear(run_dir)
+                clear_for_demo(run_dir)
             if run.checkpoint.is_on:
                 owner = _owner(run)
                 holding.callback(owner.remove)
@@ -92,7 +93,7 @@ def run_job(
                 # The next launch runs the same code, and does not read it again.
                 code.pop_all()
             return result
-        except (RunDirTaken, FolderTaken) as error:
+        except (RunDirTaken, FolderTaken, ForeignFile) as error:
             raise RunRefused(str(error)) from None
 
 
@@ -111,6 +112,7 @@ def _owner(run: RunSpec) -> Owner:
 def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunResult:
     """Run a job after its run directory has been locked. Raises RunRefused if it cannot start."""
     run_dir = run.run_dir
+    had_logs = os.path.lexists(run.logs)
     try:
         reopen(run_dir) if found.earlier else claim(run_dir)
         try:
@@ -131,7 +133,7 @@ def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunRe
                 return run_local(run, listener)
             return _run_on_etcd(run, config, listener)
         except REFUSALS as error:
-            release(run_dir)
+            release(run_dir, had_logs=had_logs)
             raise RunRefused(str(error)) from None
         except Exception as error:
             return RunResult("failed", log_error(error, run.logs), {})

@@ -18,7 +18,8 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal, read_summary
-from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, clear, held
+from everstep.elastic.run_files.ownership import ForeignFile
+from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, clear_for_demo, held
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.selftest.commands import (
     EverstepRun,
@@ -200,19 +201,25 @@ def _prepared(runs: Path) -> Iterator[None]:
     files = runs / FILES
     with ExitStack() as stack:
         try:
+            if not (files / "demo.lock").exists() and any(files.glob("*")):
+                raise ForeignFile(f"The demo has not made {files}. Choose another --runs.")
             files.mkdir(parents=True, exist_ok=True)
             lock = stack.enter_context((files / "demo.lock").open("w"))
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             with held(runs / RUN), held(runs / REFERENCE):
-                clear(runs / RUN)
-                clear(runs / REFERENCE)
+                clear_for_demo(runs / RUN)
+                clear_for_demo(runs / REFERENCE)
             (files / PAUSE).unlink(missing_ok=True)
             for name in "pretrain.py", "args.txt", "faults.yaml":
+                if (files / name).is_symlink():
+                    raise ForeignFile(f"{files / name} is your link. Choose another --runs.")
                 shutil.copyfile(EXAMPLE / name, files / name)
         except (BlockingIOError, RunDirTaken):
             raise RunRefused(
                 f"Another demo is using {runs}. Wait for its end, or choose another --runs."
             ) from None
+        except ForeignFile as error:
+            raise RunRefused(str(error)) from None
         except OSError as error:
             raise RunRefused(
                 f"The demo cannot write to {runs}: {error.strerror}. Choose another --runs."

@@ -22,7 +22,8 @@ from everstep.elastic.run_files import brief_journal, journal, lines, step_secon
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_earlier
-from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, clear
+from everstep.elastic.run_files.ownership import RUN, remove
+from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.summary import summarize
 from everstep.elastic.run_files.tail import Tail
 from tests.histories import History
@@ -121,7 +122,7 @@ def test_a_journal_that_is_cached_at_any_point_reads_the_same(tmp_path, monkeypa
             read_brief_journal(tmp_path)
     assert read_brief_journal(tmp_path) == expected
     assert read_earlier(tmp_path).lives == {0: 3, 1: 3}
-    clear(tmp_path)
+    remove(tmp_path, RUN)
     assert not list(tmp_path.iterdir())
 
 

@@ -22,6 +22,7 @@ from everstep.elastic.protocol.journal.recovery import QuiesceEntry
 from everstep.elastic.protocol.messages import AgentRecord, FaultFired, NodeProgress, StepMetrics
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.ownership import signed
 from everstep.elastic.run_files.run_dir import read_inputs
 from everstep.elastic.run_files.steps import OPTIONAL
 
@@ -355,7 +356,7 @@ def test_reports_are_needed_until_their_line_is_written_and_another_behind_it(
 
 def test_the_inputs_of_a_run_stay_in_its_directory(tmp_path: Path, stage: Stage) -> None:
     run_dir = tmp_path / "run"
-    inputs = {"config.yaml": b"job: x\n"}
+    inputs = {"config.yaml": signed(b"job: x\n")}
     recorder = Recorder(run_dir, "job", stage.controller.plans, Heard(), inputs=inputs)
     for _ in range(2):
         recorder.write()

@@ -11,13 +11,12 @@ import pytest
 
 from everstep.elastic.run_files.run_dir import (
     RunDirTaken,
-    check_free,
     claim,
-    clear,
     held,
     release,
     reopen,
     reserved,
+    write_missing,
 )
 
 
@@ -28,7 +27,7 @@ def names(path: Path) -> set[str]:
 def begun(path: Path) -> Path:
     claim(path)
     for name in ("journal.jsonl", "steps.jsonl", "summary.json", "config.yaml", "notes.txt"):
-        (path / name).write_text("{}\n")
+        (path / name).touch()
     (path / "checkpoints").mkdir()
     return path
 
@@ -37,10 +36,10 @@ def test_a_refused_run_leaves_nothing_behind(tmp_path: Path) -> None:
     target = tmp_path / "mine"
     with held(target):
         claim(target)
-        (target / "config.yaml").write_text("job: x")
+        write_missing(target, {"config.yaml": b"job: x\n"})
         (target / "logs").mkdir()
         (target / "logs" / "etcd.log").write_text("")
-        release(target)
+        release(target, had_logs=False)
     assert not target.exists()
 
 
@@ -48,25 +47,19 @@ def test_what_is_not_of_the_run_stays(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     with held(tmp_path):
         claim(tmp_path)
-        (tmp_path / "config.yaml").write_text("job: x")
-        release(tmp_path)
+        write_missing(tmp_path, {"config.yaml": b"job: x\n"})
+        release(tmp_path, had_logs=False)
     assert names(tmp_path) == {"notes.txt"}
 
 
 def test_a_run_that_began_stays_and_goes_on(tmp_path: Path) -> None:
     with held(begun(tmp_path)):
-        release(tmp_path)
+        release(tmp_path, had_logs=False)
         with pytest.raises(RunDirTaken, match=r"journal\.jsonl, steps\.jsonl, summary\.json"):
             claim(tmp_path)
         reopen(tmp_path)
     kept = {"journal.jsonl", "steps.jsonl", "checkpoints", "notes.txt", "launcher.lock"}
     assert names(tmp_path) == kept
-
-
-def test_a_run_that_is_replaced_goes_with_its_checkpoints(tmp_path: Path) -> None:
-    clear(begun(tmp_path))
-    check_free(tmp_path)
-    assert names(tmp_path) == {"notes.txt"}
 
 
 def test_a_directory_has_one_launcher_until_that_is_gone_however_it_ends(tmp_path: Path) -> None:
