@@ -315,6 +315,11 @@ class MegatronConfig(Settings):
     the model sizes from which its speed and memory are estimated."""
     load: LoadConfig = Field(default_factory=LoadConfig)
     """The script's flags that decide from which checkpoint and iteration a new run starts."""
+    plain_save: Text | None = None
+    """The `--save` of a command without hooks, if a read or the ranks have seen it."""
+    resumes_by_itself: bool = False
+    """Whether that command was seen to load the newest checkpoint there. If not, it is checked
+    before any start that could overwrite one (docs/launchers.md)."""
 
     @property
     def without_snapshots(self) -> str:

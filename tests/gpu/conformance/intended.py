@@ -116,8 +116,8 @@ def exit_codes_of_failures(it):
 def orders_hold_once(_):
     """**A loading flag is [carried out once](resume.md#change-what-a-run-loads).** A recovery, or
     a requeue with the same command, resumes instead of applying `--finetune`, `--ckpt-step` or
-    `--no-load-optim` again. An unchanged `--ckpt-step` with other skips, seed or hyperparameters is
-    [refused](resume.md#try-again-from-the-same-checkpoint)."""
+    `--no-load-optim` again. An unchanged `--ckpt-step` with other skips, seed, hyperparameters,
+    model flags or data is [refused](resume.md#try-again-from-the-same-checkpoint)."""
 
 
 def finished_runs_stay(it):
