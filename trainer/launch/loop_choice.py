@@ -43,8 +43,6 @@ class ScriptJob(NamedTuple):
     """A phrase that says why the job has its loop, or "" if that was named or is the default."""
     is_default: bool = False
     """Whether Megatron's loop was chosen only because it is the default."""
-    is_resumed: bool = False
-    """Whether the job has the loop that its run began on."""
 
     @property
     def run_dir(self) -> Path | None:
@@ -69,8 +67,8 @@ class ScriptJob(NamedTuple):
 
     @property
     def warning(self) -> str:
-        """A banner if a new run on GPUs gets everstep's loop without having asked, or else ""."""
-        if self.config.on_megatron_loop or self.is_resumed or self.why in ("", NO_GPUS):
+        """A banner if the job gets everstep's loop without having named it, or else ""."""
+        if not self.choice:
             return ""
         return (
             f"{'!' * 78}\nWARNING: THIS JOB DOES NOT TRAIN AS IT WOULD UNDER TORCHRUN.\n"
@@ -126,7 +124,7 @@ def chosen_job(command: Command) -> ScriptJob:
     """Choose Megatron's or everstep's loop for a command, and return the job. Raises ValueError."""
     if command.run_dir is not None and (begun := loop_of_run(command.run_dir)):
         why = f"the run in {command.run_dir} began on it"
-        return command.on(begun)._replace(why=why, is_resumed=True)
+        return command.on(begun)._replace(why=why)
     if command.needs_megatron():
         job = command.on("megatron")
         if why := next(_obstacles(job.config, None), ""):
@@ -138,7 +136,7 @@ def chosen_job(command: Command) -> ScriptJob:
         return job
     loop, why = kept
     job = job if loop == job.config.script.loop else command.on(loop)
-    return job._replace(why=why, is_default=False, is_resumed=True)
+    return job._replace(why=why, is_default=False)
 
 
 def _kept_loop(command: Command, job: ScriptJob) -> tuple[str, str] | None:

@@ -12,7 +12,7 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.faults.schema import Fault
 from everstep.trainer.config.file import load_settings
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.loop_choice import NO_GPUS, ScriptJob
+from everstep.trainer.launch.loop_choice import ScriptJob
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.read_job import with_faults
 from everstep.trainer.launch.script_command import Launch
@@ -73,8 +73,8 @@ def _settings(job: ScriptJob) -> dict[str, Any]:
 
 def _about_the_loop(job: ScriptJob, launch: Launch) -> Iterator[str]:
     """Yield notes on why a job has the frozen loop, and on what a lost GPU would cost."""
-    if job.choice and job.why != NO_GPUS:
-        yield job.warning or job.choice
+    if job.warning:
+        yield job.warning
     if launch.is_dry_run:
         yield from loop_of(job.config).dry_run_notes()
 

@@ -87,7 +87,7 @@ def load_for(
     if job.flags:
         final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
     if job.choice:
-        print(job.warning if use.trains and job.warning else job.choice, file=sys.stderr)
+        print(job.warning if use.trains else job.choice, file=sys.stderr)
     return job.config
 
 

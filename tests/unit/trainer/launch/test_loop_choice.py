@@ -180,13 +180,13 @@ def test_a_name_that_megatron_lacks_never_changes_the_loop(machine):
     assert machine.loop() == "everstep"
 
 
-def test_only_a_new_run_on_gpus_is_warned_that_it_gets_eversteps_loop(machine):
+def test_every_start_is_warned_that_gets_eversteps_loop_without_naming_it(machine):
     assert "# WARNING: THIS JOB DOES NOT TRAIN AS" in machine.written("train.steps=7").read_text()
     assert not machine.launch().job().warning
     assert not machine.launch(loop="everstep").job().warning
-    assert not machine.launch(run_dir=RELEASED_RUN).job().warning
+    assert "began on it" in machine.launch(run_dir=RELEASED_RUN).job().warning
     machine.gpus = 0
-    assert not machine.launch().job().warning
+    assert "this machine has no GPUs" in machine.launch().job().warning
 
 
 def test_a_job_file_is_refused_where_its_script_can_only_be_restarted(machine):
