@@ -189,7 +189,7 @@ class Controller:
     def _take_over(self, event: TakeOver, now: float) -> list[Effect]:
         """Continue as the new leader from the job's state in the store."""
         if request := event.recorded.stop_requested:
-            self._job.phases.record_stop(request.stopped_by)
+            self._job.phases.record_request(request)
         result = take_over(self._job, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
@@ -467,11 +467,11 @@ class Controller:
     def _stop_requested(self, event: StopRequested, now: float) -> list[Effect]:
         """End the job. If the request says so, first save a checkpoint of the current step."""
         job = self._job
-        job.phases.record_stop(event.stopped_by)
+        job.phases.record_request(event)
         # Even with nothing to save, the first SIGTERM must reach the script's handler.
         if event.save or (event.is_urgent and job.passes_on_sigterm and job.ending is None):
             return job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
-        return end(job.phases, event.outcome, event.reason)
+        return end(job.phases, event.outcome, event.reason + job.discard_note())
 
     # The reports within a node's progress.
 

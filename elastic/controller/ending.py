@@ -58,6 +58,10 @@ def end(
     relaunch: Relaunch | None = None,
 ) -> list[Effect]:
     """End the job."""
+    if phases.is_plain_stop and outcome != "completed":
+        # A script that requeues the job after `saved` (exit code 18) must not undo this stop.
+        reason += "; the job saved before it ended" if outcome == "saved" else ""
+        outcome = "interrupted"
     phases.move(Transition.COMPLETE if outcome == "completed" else Transition.HALT)
     stop = Stop(reason, outcome, saves_snapshots, phases.stopped_by, relaunch)
     return [Send(stop), Finish.of(stop)]

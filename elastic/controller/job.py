@@ -721,6 +721,10 @@ class Job(ABC):
         self.ending = Ending(self.phases, outcome, reason, after, deadline, is_urgent=is_urgent)
         return self.ending
 
+    def discard_note(self) -> str:
+        """Return the clause that says what ending now would discard, or "" if nothing is known."""
+        return ""
+
     def stop_saved(
         self, outcome: str, reason: str, now: float, *, is_urgent: bool = False
     ) -> list[Effect]:

@@ -7,6 +7,7 @@ a recovery, and a recovery in which no worker has to stop gets its plan at once.
 
 from enum import StrEnum
 
+from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.protocol.messages.requests import StoppedBy
 
 
@@ -81,11 +82,19 @@ class Phases:
         self.current = Phase.QUIESCING
         self.stopped_by: StoppedBy | None = None
         """How a user has asked for the job's end, whichever way the job then gets there."""
+        self.is_plain_stop = False
+        """Whether the latest request of a user was `everstep stop` without options."""
         self.begin_event()
 
     def record_stop(self, stopped_by: StoppedBy | None) -> None:
         """Record a request to end the job. One that no user has made changes nothing."""
         self.stopped_by = stopped_by or self.stopped_by
+
+    def record_request(self, request: StopRequested) -> None:
+        """Record who has asked for the job's end, and in which way."""
+        self.record_stop(request.stopped_by)
+        if request.stopped_by is not None:
+            self.is_plain_stop = request.is_plain
 
     def begin_event(self) -> None:
         """Remember the phase in which this event arrived."""

@@ -257,14 +257,15 @@ async def end_job(
     notify: Notify,
     *,
     wait: bool = True,
-    save_seconds: float | None = None,
+    save: bool | None = False,
+    save_seconds: float = 0.0,
 ) -> None:
     """End a job and delete it from the store, so that it can be started again on any host.
 
     The leader ends the job. If no controller is left, this process ends it instead. Without `wait`,
-    this function returns as soon as a running job was asked to end. With `save_seconds`, the job
-    first saves a checkpoint, and may take that long to do so. A user who has permission only to
-    request a stop also ends the job, but leaves its keys in the store.
+    this function returns as soon as a running job was asked to end. `save` is as in
+    `StopRequested.by_command`, and saving may take `save_seconds`. A user who has permission only
+    to request a stop also ends the job, but leaves its keys in the store.
 
     Raises NoJob if the job does not exist, and Unanswered if its processes do not exit.
     """
@@ -273,19 +274,21 @@ async def end_job(
     is_allocated = await store.get(start_key(job)) is not None
     if stored.is_held:
         if stored.stop is None:
-            save = save_seconds is not None
             await request_stop(store, job, StopRequested.by_command(save=save))
         notify(f"Asked job {job} to end ({stored}).")
         if not wait:
             return
-        patience = ANSWER_SECONDS + (save_seconds or 0.0)
+        saves = save is not False
+        patience = ANSWER_SECONDS + (save_seconds if saves else 0.0)
         await _until_ended(
-            store, job, stored, revision, lease_seconds, patience, notify, is_allocated
+            store, job, stored, revision, lease_seconds, patience, notify, is_allocated, saves
         )
     if stored.stop is not None:
         notify(over_message(job, stored.stop))
-        if save_seconds is not None and stored.stop.outcome not in {"saved", "completed"}:
-            notify("The job saved no checkpoint. It will resume from the previous checkpoint.")
+        if save is not False and stored.stop.saves_snapshots:
+            notify("The agents were told to write any snapshots that they hold.")
+        if save and stored.stop.outcome not in {"saved", "completed"}:
+            notify("The job saved no checkpoint. It will resume from the newest state on disk.")
         if is_allocated and stored.is_held:
             return
     try:
@@ -304,6 +307,7 @@ async def _until_ended(
     patience: float,
     notify: Notify,
     is_allocated: bool,
+    saves: bool,
 ) -> None:
     """Wait until all of the job's processes have left the store.
 
@@ -317,7 +321,7 @@ async def _until_ended(
         async with asyncio.timeout(patience) as deadline:
             while stored.is_held and not (is_allocated and stored.stop):
                 if not stored.may_be_led and stored.stop is None:
-                    stored.stop = await _end_in_place_of_leader(store, job, lease_seconds)
+                    stored.stop = await _end_in_place_of_leader(store, job, lease_seconds, saves)
                 if stored.update(await anext(changes)):
                     deadline.reschedule(loop.time() + patience)
     except TimeoutError:
@@ -335,13 +339,15 @@ async def _show_progress(job: str, stored: StoredJob, notify: Notify) -> None:
         notify(f"Still waiting for job {job} to end ({stored}).")
 
 
-async def _end_in_place_of_leader(store: Store, job: str, lease_seconds: float) -> Stop | None:
-    """Mark a job that has no controller left as ended.
+async def _end_in_place_of_leader(
+    store: Store, job: str, lease_seconds: float, saves: bool
+) -> Stop | None:
+    """Mark a job that has no controller left as ended. If it `saves`, the agents do so alone.
 
     If the job turns out to have a leader, return None and leave the ending to that leader.
     """
     lease = await store.lease(lease_seconds)
-    stop = Stop(f"{ASKED}, and no controller was left", "interrupted", stopped_by=StoppedBy.COMMAND)
+    stop = Stop(f"{ASKED}, and no controller was left", "interrupted", saves, StoppedBy.COMMAND)
     try:
         guard = Guard(leader_key(job), await store.create(leader_key(job), b"everstep stop", lease))
         await store.create(key_of(job, stop), encode(stop), guard=guard)

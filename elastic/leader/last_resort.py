@@ -54,8 +54,10 @@ class Patience:
         request = next((it for it in stored if isinstance(it, StopRequested)), None)
         if stop is None and request is not None:
             reason = f"{request.reason}, and the controller keeps failing: {error}"
-            outcome = "failed" if request.save else request.outcome
-            stop = Stop(reason, outcome, stopped_by=request.stopped_by)
+            outcome = "failed" if request.save and not request.is_plain else request.outcome
+            stop = Stop(
+                reason, outcome, saves_snapshots=request.is_plain, stopped_by=request.stopped_by
+            )
         if stop is not None:
             self._ending_errors += 1
             return stop if self._ending_errors >= ENDING_ERRORS else None

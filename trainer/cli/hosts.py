@@ -211,11 +211,19 @@ def stop(
         typer.Option("--wait/--no-wait", help="Wait until all processes of the job have ended."),
     ] = True,
     save: Annotated[
-        bool,
-        typer.Option("--save", help="Save a checkpoint first, within checkpoint.grace_seconds."),
-    ] = False,
+        bool | None,
+        typer.Option(
+            "--save/--no-save",
+            help="Save a checkpoint first, which torchrun can load too, or end at once and discard "
+            "the iterations since the last save.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Stop a job on one node or on several, so that it can be started again.
+
+    By default, the job first writes its snapshot to disk, or a checkpoint if it takes no snapshots.
+    If that fails or takes longer than checkpoint.grace_seconds, the job ends anyway.
 
     Anyone who may write the run directory can stop the job, even without the key of its etcd.
 

@@ -203,16 +203,20 @@ def node_number(node: str, environment: Mapping[str, str], host_name: str) -> in
     )
 
 
-def stop_job(config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool) -> None:
-    """Stop a job through its key-value store, with a checkpoint if `save` is set. See `end_job`."""
+def stop_job(
+    config: RunConfig, notify: Callable[[str], None], *, wait: bool, save: bool | None
+) -> None:
+    """Stop a job through its key-value store. See `end_job`."""
     from everstep.elastic.store.open import open_store
 
     lease_seconds = max(config.health.lease_seconds, config.health.leader_lease_seconds)
-    grace = config.checkpoint.grace_seconds if save else None
+    grace = config.checkpoint.grace_seconds
 
     async def end() -> None:
         async with open_store(config.store, Path(os.devnull)) as store:
-            await end_job(store, config.job, lease_seconds, notify, wait=wait, save_seconds=grace)
+            await end_job(
+                store, config.job, lease_seconds, notify, wait=wait, save=save, save_seconds=grace
+            )
 
     asyncio.run(end())
 

@@ -40,9 +40,9 @@ def has_etcd_access(run: Path, store: StoreConfig, notify: Callable[[str], None]
 
 
 def stop_through_directory(
-    run: Path, notify: Callable[[str], None], *, wait: bool, save: bool
+    run: Path, notify: Callable[[str], None], *, wait: bool, save: bool | None
 ) -> None:
-    """Stop the job of a run directory, or of its config.yaml, with a checkpoint if `save` is set.
+    """Stop the job of a run directory, or of its config.yaml. `save` is None by default.
 
     Raises ValueError if there is no such job, Unanswered if it does not end, and OSError.
     """
@@ -78,7 +78,7 @@ def stop_through_directory(
     except ValueError:
         if not job.is_over:
             raise _unanswered(launcher) from None
-    notify(f"Asked job {job.config.job} to {'save and ' * save}end.")
+    notify(f"Asked job {job.config.job} to {'save and ' * (save is not False)}end.")
     if not wait:
         return
     _await_end(job, launcher, notify)

@@ -8,7 +8,8 @@ new ranks may take too long to start. After SIGTERM, the running ranks only fini
 its snapshot is on disk sooner than a checkpoint would be (`snapshot_requests`).
 
 While the snapshot is the only copy of committed steps, no deadline ends the job. It holds the
-snapshot, and tries to write it for checkpoint.timeout_seconds.
+snapshot, and tries to write it for checkpoint.timeout_seconds. Plain `everstep stop` is the
+exception. It pauses the ranks, has the snapshot written, and ends the job even if that fails.
 
 A new leader learns from the stored `SaveRequested` that the job is ending.
 """
@@ -41,6 +42,8 @@ WRITING_FRACTION = 0.25
 """The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
 snapshot to disk. If no checkpoint is saved by then, the ranks are stopped and the agents write the
 snapshot."""
+PAUSE_SECONDS = 30.0
+"""How long plain `everstep stop` waits for the ranks to commit their running step."""
 
 
 class MegatronEnding:
@@ -62,6 +65,8 @@ class MegatronEnding:
         """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
         """The reason why no further generation tries to save the last checkpoint, if any."""
+        self._trained = -1
+        """The last step that the ranks had finished before they were restarted only to save."""
         self.wanted_relaunch: Relaunch | None = None
         """The request of ranks that have found the job's settings wrong, before they trained."""
 
@@ -92,7 +97,7 @@ class MegatronEnding:
             return self.finish(None)
         how = "again" if request.facts else "again without hooks"
         reason = f"the job is launched {how}, because {request.reason}"
-        return end(job.phases, "interrupted", reason, relaunch=request)
+        return end(job.phases, "interrupted", reason + self.discard_note(None), relaunch=request)
 
     def halt(self, reason: str, now: float) -> list[Effect]:
         """End a job that cannot continue, after saving its committed steps."""
@@ -166,7 +171,8 @@ class MegatronEnding:
         is_exposed = self._states.takes_snapshots and (
             self._states.writes.is_under_way or not self._states.is_saved(None)
         )
-        extra_seconds = self._checkpoints.timeout_seconds if is_exposed else 0.0
+        holds_on = is_exposed and not job.phases.is_plain_stop
+        extra_seconds = self._checkpoints.timeout_seconds if holds_on else 0.0
         if now >= ending.deadline + extra_seconds:
             return self.finish(None, "saving took too long")
         is_urgent = ending.is_urgent and not plan.snapshots.saves_first
@@ -179,6 +185,9 @@ class MegatronEnding:
         hurries = self._cannot_save or (is_exposed and (is_urgent or is_late))
         if hurries and not job.stops_at_once:
             return self.store(now) + job.announce(ending.reason, True, now)
+        is_saving = ending.asked_in == job.generation or plan.snapshots.saves_first
+        if job.phases.is_plain_stop and self._states.takes_snapshots and not is_saving:
+            return self._stop_ranks(now)
         if job.is_announced:
             return self.store(now)
         if plan.snapshots.saves_first:
@@ -196,6 +205,17 @@ class MegatronEnding:
             return self.finish(None)
         return self.store(now)
 
+    def _stop_ranks(self, now: float) -> list[Effect]:
+        """Stop the ranks after their step, or at once if they are starting or take too long."""
+        job = self._job
+        assert job.ending is not None
+        stored = self.store(now)
+        if job.is_announced and not job.quiescence.awaited:
+            return stored
+        at_once = job.ran != max(job.plans) or now >= job.ending.asked_at + PAUSE_SECONDS
+        is_ordered = job.stops_at_once if at_once else job.is_announced
+        return stored if is_ordered else stored + job.announce(job.ending.reason, at_once, now)
+
     def _is_short_of_time(self, now: float) -> bool:
         """Return whether the shutdown deadline leaves only enough time to write the snapshot."""
         seconds = WRITING_FRACTION * self._checkpoints.grace_seconds
@@ -207,6 +227,12 @@ class MegatronEnding:
         Returns None if the ranks must first be restarted to save a checkpoint.
         """
         assert self._job.ending is not None
+        self._trained = max(self._trained, self._job.commits.trained, self._states.committed)
+        if self._job.phases.is_plain_stop:
+            # Only other nodes get another attempt, since `write` does not repeat one at once.
+            order = self._states.write(state, now)
+            problem = self._states.writes.problem
+            return self.store(now) + order if order else self.finish(state, problem)
         has_deadline = self._job.ending.deadline < math.inf
         # torchrun cannot load a snapshot, so the time that is left is used to make it a checkpoint.
         converts = bool(state.holders) and not self._saves.holds(state.step - 1)
@@ -267,6 +293,25 @@ class MegatronEnding:
             return end(job.phases, "completed", f"all {steps} iterations are committed")
         return self.finish(State(ended.step))
 
+    def discard_note(self, state: State | None) -> str:
+        """Return the clause that counts the iterations that are not on disk, or "" if all are.
+
+        `state` is the final state, which may be newer than any step that the ranks have reported.
+        """
+        job, states = self._job, self._states
+        reported = max(self._trained, job.commits.trained, states.committed)
+        trained = max(reported, state.step if state else -1)
+        on_disk = (it.step for it in states.loadable() if it.is_on_disk)
+        kept = max(on_disk, default=states.first_step - 1)
+        if trained <= kept:
+            return ""
+        # After SIGTERM, the agents also write snapshots of their own accord.
+        is_terminated = job.ending is not None and job.ending.is_urgent
+        may_have_more = is_terminated and self._saves.is_on and state is None
+        count = "1 iteration" if trained == kept + 1 else f"{trained - kept} iterations"
+        since = f" after iteration {kept + 1}" if kept >= 0 else ""
+        return f"; this discards {'up to ' * may_have_more}{count}{since}"
+
     def finish(
         self, state: State | None, problem: str = "", *, saves_snapshots: bool = False
     ) -> list[Effect]:
@@ -287,5 +332,7 @@ class MegatronEnding:
             outcome = outcome if outcome in FINAL_OUTCOMES else "saved"
         elif problem:
             reason += f"; its last checkpoint could not be saved: {problem}"
+        if not saves_snapshots:
+            reason += self.discard_note(state)
         entries = [HaltEntry(reason=reason)] if outcome == "halted" else []
         return [*entries, *end(job.phases, outcome, reason, saves_snapshots=saves_snapshots)]

@@ -34,6 +34,10 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
     """Whether the job may be killed at any moment, as after SIGTERM. Its snapshot is then written
     to disk before Megatron saves a checkpoint."""
     stopped_by: StoppedBy | None = None
+    is_plain: bool = False
+    """Whether `everstep stop` had no option about saving. A snapshot on disk is then enough, the
+    job does not wait for failed storage, and its outcome is `interrupted` even if it has saved. A
+    job of an earlier release sees only `save`, and so keeps its steps too."""
 
     def __post_init__(self) -> None:
         # The command may be of an earlier release than the job, and then gives only the reason.
@@ -41,9 +45,10 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
             msgspec.structs.force_setattr(self, "stopped_by", StoppedBy.COMMAND)
 
     @classmethod
-    def by_command(cls, *, save: bool) -> StopRequested:
-        """Return the request of `everstep stop`."""
-        return cls(ASKED, save=save, by_user=True, stopped_by=StoppedBy.COMMAND)
+    def by_command(cls, *, save: bool | None) -> StopRequested:
+        """Return the request of `everstep stop` with --save, --no-save or neither (None)."""
+        request = cls(ASKED, by_user=True, stopped_by=StoppedBy.COMMAND)
+        return msgspec.structs.replace(request, save=save is not False, is_plain=save is None)
 
     @classmethod
     def by_signal(cls, receiver: str, name: str, *, save: bool) -> StopRequested:

@@ -61,6 +61,7 @@ def test_ctrl_c_ends_the_run_and_everything_in_it(config: Path, tmp_path: Path) 
     [
         ("memory", ["--save"], "saved"),
         pytest.param("memory", [], "interrupted", marks=pytest.mark.chaos),
+        pytest.param("memory", ["--no-save"], "interrupted", marks=pytest.mark.chaos),
         pytest.param("etcd", ["--save"], "saved", marks=pytest.mark.chaos),
     ],
 )
@@ -79,6 +80,7 @@ def test_stop_ends_a_job_on_one_machine_and_frees_its_directory(
         assert killed.exit_code == 2 and f"process {started.process.pid} " in killed.output
         stopped = CliRunner().invoke(app, stop)
         assert stopped.exit_code == 0 and f"is over ({outcome}" in stopped.output, stopped.output
+        assert ("saved" in stopped.output) == (options != ["--no-save"])
         with held(run_dir):
             assert json.loads((run_dir / "summary.json").read_text())["outcome"] == outcome
             starting = CliRunner().invoke(app, stop)

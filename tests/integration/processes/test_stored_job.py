@@ -164,12 +164,12 @@ async def lead(store: MemoryStore, lease: MemoryLease) -> None:
         return
 
 
-@pytest.mark.parametrize(("save_seconds", "outcome"), [(None, "interrupted"), (1.0, "saved")])
-def test_the_leader_ends_a_job_that_lives(save_seconds: float | None, outcome: str) -> None:
+@pytest.mark.parametrize(("save", "outcome"), [(False, "interrupted"), (True, "saved")])
+def test_the_leader_ends_a_job_that_lives(save: bool | None, outcome: str) -> None:
     async def main() -> None:
         store, notices = MemoryStore(), Notices()
         leading = asyncio.create_task(lead(store, await left_behind(store)))
-        await end_job(store, "job", 5.0, notices, save_seconds=save_seconds)
+        await end_job(store, "job", 5.0, notices, save=save)
         await leading
         assert "leader: controller0" in notices[0]
         assert notices[1] == f"Job job is over ({outcome}: everstep stop was called)."
@@ -179,15 +179,15 @@ def test_the_leader_ends_a_job_that_lives(save_seconds: float | None, outcome: s
     run(main())
 
 
-@pytest.mark.parametrize("save_seconds", [None, 1.0])
-def test_only_the_stop_command_counts_as_a_stop_by_the_user(save_seconds: float | None) -> None:
+@pytest.mark.parametrize("save", [None, False, True])
+def test_only_the_stop_command_counts_as_a_stop_by_the_user(save: bool | None) -> None:
     async def main() -> None:
         store = MemoryStore()
         await left_behind(store)
         assert not await is_stopped_by_user(store, "job")
         await request_stop(store, "job", StopRequested("node0 received SIGTERM", save=True))
         assert not await is_stopped_by_user(store, "job")
-        await end_job(store, "job", 5.0, Notices(), wait=False, save_seconds=save_seconds)
+        await end_job(store, "job", 5.0, Notices(), wait=False, save=save)
         assert await is_stopped_by_user(store, "job")
 
     run(main())
@@ -199,7 +199,7 @@ def test_a_standby_that_is_about_to_lead_ends_the_job(monkeypatch: pytest.Monkey
     async def main() -> None:
         store, notices = MemoryStore(), Notices()
         lease = await left_behind(store, leader=False)
-        ending = asyncio.create_task(end_job(store, "job", 5.0, notices, save_seconds=1.0))
+        ending = asyncio.create_task(end_job(store, "job", 5.0, notices, save=True))
         await notices.wait_for("Still waiting")
         await lead(store, lease)
         await ending
@@ -212,7 +212,7 @@ def test_agents_without_a_controller_are_ended_too() -> None:
     async def main() -> None:
         store, notices = MemoryStore(), Notices()
         lease = await left_behind(store, controller=False)
-        ending = asyncio.create_task(end_job(store, "job", 5.0, notices, save_seconds=1.0))
+        ending = asyncio.create_task(end_job(store, "job", 5.0, notices, save=True))
         # As an agent does.
         async for change in store.watch(STOP, after=0):
             assert change.value is not None
@@ -220,7 +220,8 @@ def test_agents_without_a_controller_are_ended_too() -> None:
             break
         await ending
         assert "no controller was left" in notices[1]
-        assert "The job saved no checkpoint" in notices[2]
+        assert "told to write any snapshots" in notices[2]
+        assert "The job saved no checkpoint" in notices[3]
         assert await keys(store) == []
 
     run(main())

@@ -13,6 +13,7 @@ from everstep.elastic.protocol.messages import (
     Quiesce,
     ScriptEnded,
     ScriptRaised,
+    StopRequested,
     WorkerStatus,
 )
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
@@ -54,6 +55,12 @@ def test_a_controller_that_fails_every_minute_ends_only_an_idle_job(name):
 def test_a_few_errors_do_not_end_a_job_that_waits_for_hours():
     patience = Patience()
     assert not any(patience.after_error([], "a bug", 3600.0 * hour) for hour in range(5))
+
+
+def test_a_plain_stop_saves_and_keeps_its_outcome_even_if_the_controller_keeps_failing():
+    patience, stored = Patience(), [StopRequested.by_command(save=None)]
+    *_, stop = (patience.after_error(stored, "a bug", now) for now in range(3))
+    assert stop.saves_snapshots and stop.outcome == "interrupted"
 
 
 def test_pauses_grow_and_start_over_after_a_quiet_time():

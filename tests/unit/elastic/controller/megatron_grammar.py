@@ -55,6 +55,7 @@ from everstep.elastic.protocol.messages import (
     ScaleRequested,
     ScaleState,
     ScriptRaised,
+    SnapshotInterval,
     SnapshotRequested,
     StepTrained,
     Stop,
@@ -153,6 +154,16 @@ def _stop(stage: MegatronStage, stuck: Sequence[Member] = (), nodes: Sequence[in
     else:
         stage.processes = {}
     stage.answer(*nodes)
+
+
+def _pause(stage: MegatronStage, step: int) -> None:
+    _require(not _latest(stage, Quiesce).urgent, "the ranks were told to stop at once")
+    stage.commit(step)
+    _stop(stage)
+
+
+def _give_up_snapshots(stage: MegatronStage, why: str) -> None:
+    _report(stage, stage.ranks[:1], 0, 0.0, why, kind=SnapshotInterval)
 
 
 def _restart(stage: MegatronStage) -> None:
@@ -426,9 +437,16 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     "node{NODE} drains": partial(MegatronStage.record, draining=True),
     "the agents write the snapshot": _write_snapshot,
     "the agents cannot write the snapshot: {TEXT}": _write_snapshot,
+    "the ranks take no snapshots: {TEXT}": _give_up_snapshots,
+    "the ranks pause after step {NUMBER}": _pause,
+    "the ranks exit after step {NUMBER} without saving": partial(_exit, is_early=True),
     # Users.
     "a user stops the job": partial(
         _request, request=StopRequested("a user asked", save=True, by_user=True)
+    ),
+    "a user runs everstep stop": partial(_request, request=StopRequested.by_command(save=None)),
+    "a user runs everstep stop --no-save": partial(
+        _request, request=StopRequested.by_command(save=False)
     ),
     "the job gets SIGTERM": partial(
         _request, request=StopRequested("SIGTERM", save=True, is_urgent=True)

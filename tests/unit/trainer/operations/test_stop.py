@@ -4,13 +4,37 @@ import json
 import shutil
 from pathlib import Path
 
+import msgspec
+import pytest
 from journals import complete
 
+from everstep.elastic.protocol.messages.requests import ASKED, StopRequested
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, held
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.operations.stop import stop_through_directory
 
 CONFIG = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run/config.yaml"
+
+
+class EarlierRequest(msgspec.Struct, tag="StopRequested", array_like=True):
+    reason: str
+    outcome: str
+    save: bool
+    by_user: bool
+
+
+@pytest.mark.parametrize("codec", [msgspec.json, msgspec.msgpack])
+def test_a_job_of_an_earlier_release_saves_at_a_plain_stop(codec):
+    sent = codec.encode(StopRequested.by_command(save=None))
+    assert codec.decode(sent, type=EarlierRequest) == EarlierRequest(
+        ASKED, "interrupted", True, True
+    )
+
+
+@pytest.mark.parametrize("save", [False, True])
+def test_the_command_of_an_earlier_release_keeps_its_meaning(save):
+    sent = msgspec.json.encode(EarlierRequest(ASKED, "interrupted", save, True))
+    assert msgspec.json.decode(sent, type=StopRequested) == StopRequested.by_command(save=save)
 
 
 def test_stop_does_not_wait_for_the_launcher_that_follows_at_once(tmp_path, monkeypatch):
