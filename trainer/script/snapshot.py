@@ -99,6 +99,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     start: Start = Start()
     readers: Readers = Readers()
     """Who else could read all of the files when the snapshot was completed."""
+    libraries: str = ""
+    """A digest of everstep and the installed Megatron at that time."""
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""
