@@ -779,6 +779,10 @@ class MegatronJob(Job):
         """End a job that cannot continue, after saving its committed steps."""
         return self._end.halt(reason, now)
 
+    def discard_note(self) -> str:
+        """Return the clause that counts the iterations that are not on disk, or "" if all are."""
+        return self._end.discard_note(None)
+
     def resume_ending(self, request: SaveRequested | None) -> None:
         """Continue ending the job, if the previous leader had begun to."""
         self._end.take_over(request)
