@@ -59,6 +59,13 @@ class Assignment:
         return self.world_size == self.config.parallel.devices
 
     @property
+    def needs_hooks(self) -> bool:
+        """Whether the plain command would train something else than this plan does."""
+        snapshots = self.snapshots
+        resumes = self.plan.checkpoint is not None or snapshots.restore is not None
+        return bool(resumes or self.plan.left_out or snapshots.abandoned or snapshots.update)
+
+    @property
     def guest(self) -> Guest | None:
         """This rank's replica if it runs at a reduced TP degree (a guest), or else None."""
         return self.plan.guest_of(self.place.replica)

@@ -80,13 +80,10 @@ class _Confirmation:
             is_full_size=assignment.has_all_replicas,
             is_guessed=self._start.is_guessed,
         )
-        has_history = assignment.plan.left_out or plan.abandoned or plan.update
-        self._needs_hooks = self._comparison.resumes or has_history
-        """Whether the plain command would train something else than this plan does."""
 
     def attach(self) -> None:
         hooks.attach(FinalFlags(self._confirm), self._grids, self._unedited)
-        if self._start.is_guessed and not self._needs_hooks:
+        if self._start.is_guessed and not self._assignment.needs_hooks:
             hooks.attach(NewOptimizers(self._check_loop))
 
     def _check_loop(self) -> None:
@@ -146,7 +143,7 @@ class _Confirmation:
         return None
 
     def _lower_level(self, why: str) -> None:
-        if self._needs_hooks:
+        if self._assignment.needs_hooks:
             self._do_without_snapshots(why)
         else:
             self._relaunch(Relaunch(why))

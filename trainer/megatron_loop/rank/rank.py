@@ -97,18 +97,23 @@ class Rank:
         if assignment.config.megatron.may_stay:
             when_imported("torch", partial(self._pool_communicators, assignment))
         script = assignment.config.script.called
-        if script and snapshot.is_guessed() and not assignment.plan.resume_step:
+        if script and snapshot.is_guessed():
             on_exec(script, lambda _: self._check_exec(assignment))
         self._take_part(assignment)
         self._follow_plans(self._leave(assignment))
 
     def _check_exec(self, assignment: Assignment) -> None:
-        """Give up the hooks before an `exec`, which they survive only if the read has seen it."""
-        if self._watch is not None and self._watch.step > 0:
+        """Stop before an `exec`, which the hooks survive only if the read has seen it."""
+        step = assignment.plan.resume_step
+        if self._watch is not None and (self._watch.step > step or self._watch.is_after_training):
             return
         why = "the script executes another program, and its read has failed; fix that failure"
         sender = assignment.plan.generation, assignment.spec.member
-        self._link.send(ScriptRaised(*sender, 0, why, "", relaunch=Relaunch(why)))
+        if assignment.needs_hooks:
+            why = f"the job needs its hooks to resume or to skip iterations, but {why}"
+            self._link.send(ScriptRaised(*sender, step, why, "", ErrorCause.REFUSAL))
+        else:
+            self._link.send(ScriptRaised(*sender, step, why, "", relaunch=Relaunch(why)))
         self.wait_to_be_killed()
 
     def warm_up(self, order: WarmUp) -> NoReturn:
