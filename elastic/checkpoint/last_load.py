@@ -38,9 +38,12 @@ class LastLoad(msgspec.Struct, frozen=True):
     in_load: int | None = None
     """The iteration that --load offered, by which a copy of it is recognized."""
     options: dict[str, str] | None = None
-    """The command's skips, seed and hyperparameters, or None in a record of an earlier release."""
+    """The command's skips, seed, hyperparameters and model flags. Older records lack some or all.
+    """
     parallel_sizes: dict[str, int] = {}
     """The sizes with which any snapshot since that load was taken."""
+    data: list[str] = []
+    """The blend's weights and fingerprints, if they are known and the command has --ckpt-step."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

@@ -1,4 +1,4 @@
-"""The options by which two attempts from one checkpoint differ: skips, seed and hyperparameters.
+"""The options by which two attempts from one checkpoint differ, such as skips and hyperparameters.
 
 A batch script may work out any other option anew for each job, so only known names count.
 """
@@ -11,10 +11,10 @@ from typing import Final
 
 from everstep.trainer.script.command_line import differences, last_values
 
-_SKIPS_AND_SEED: Final = frozenset({"iterations_to_skip", "seed", "random_seed"})
-_HYPERPARAMETER: Final = re.compile(
+_OF_TRAINING: Final = re.compile(
     r"""
-    (decoupled_)?(min_)?lr | lr_(decay|warmup|wsd)_\w+ | \w*weight_decay\w* | clip_grad | qk_clip\w*
+    iterations_to_skip | seed | random_seed | clip_grad | qk_clip\w*
+    | (decoupled_)?(min_)?lr | lr_(decay|warmup|wsd)_\w+ | \w*weight_decay\w*
     | optimizer | \w+_(beta\d|eps|epsilon|momentum|dropout|loss_coeff) | \w*loss_scal\w+
     | moe_router_(bias_update_rate|load_balancing_type) | moe_expert_capacity_factor
     | (global|rampup)_batch_size | step_batch_size_schedule
@@ -22,14 +22,49 @@ _HYPERPARAMETER: Final = re.compile(
     """,
     re.VERBOSE,
 )
+_OF_MODEL_AND_SAMPLES: Final = re.compile(
+    r"""
+    (mtp_|encoder_|decoder_)?num_layers | \w*hidden_size | kv_channels | spec | transformer_impl
+    | num_(attention_heads|query_groups|(moe_)?experts)
+    | (group_query|multi_latent)_attention | attention_(backend|output_gate) | use_flash_attn
+    | experimental_attention_variant | window_\w+ | softmax_(type|scale) | \w+_(lora_rank|head_dim)
+    | apply_(query_key_layer_scaling|layernorm_1p|residual_connection_post_layernorm)
+    | normalization | qk_(layernorm|l2_norm) | layernorm_zero_centered_gamma | \w+_softcapping
+    | swiglu | squared_relu | quick_geglu | openai_gelu | gated_linear_unit | activation_func\w*
+    | (add|disable)_bias_linear | add_qkv_bias | \w+_embeddings_and_output_weights
+    | \w*position_embedding\w* | rotary_\w+ | (use_|no_)?rope_(type|freq|scaling\w*) | mscale\w*
+    | moe_router_(\w*topk\w*|score_function|pre_softmax|num_groups|enable_expert_bias)
+    | moe_(layer_freq|token_drop_policy|latent_size|shared_expert_(intermediate_size|gate))
+    | mamba_(state_dim|num_\w+) | fp32_residual_connection | \w+_(in|layers)_bf16
+    | (encoder_|decoder_)?seq(uence)?_length | vocab_size | tokenizer_type | split | mock_data
+    | reset_(position_ids|attention_mask) | eod_mask_loss | calculate_per_token_loss
+    | dataloader_type
+    """,
+    re.VERBOSE,
+)
 
 
 def training_options(arguments: Sequence[str]) -> dict[str, str]:
+    """Return the command's skips, seed and hyperparameters."""
+    return _options(arguments, _OF_TRAINING)
+
+
+def attempt_options(arguments: Sequence[str]) -> dict[str, str]:
+    """Return the `training_options`, and those that shape the model and its samples."""
+    return training_options(arguments) | _options(arguments, _OF_MODEL_AND_SAMPLES)
+
+
+def field_name(option: str) -> str:
+    """Return the name that a flag and Bridge's override for it have in common."""
+    return option.rpartition(".")[2].lstrip("-").replace("-", "_")
+
+
+def _options(arguments: Sequence[str], names: re.Pattern[str]) -> dict[str, str]:
     """Return these flags or Bridge overrides by field name, however their values are spelled."""
     found = {}
     for option in differences((), arguments):
-        name = option.name.rpartition(".")[2].lstrip("-").replace("-", "_")
-        if name in _SKIPS_AND_SEED or _HYPERPARAMETER.fullmatch(name):
+        name = field_name(option.name)
+        if names.fullmatch(name):
             words = re.findall(r"[^\s,\[\]]+", " ".join(last_values(arguments, option.name)))
             # A path after the values is a positional argument.
             found[name] = " ".join(_normalized(word) for word in words if "/" not in word)

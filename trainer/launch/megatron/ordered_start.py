@@ -7,6 +7,7 @@ from pathlib import Path
 
 from everstep.elastic.checkpoint.last_load import (
     LastLoad,
+    read_last_load,
 )
 from everstep.elastic.checkpoint.megatron_tracker import (
     TRACKER,
@@ -23,7 +24,8 @@ from everstep.trainer.launch.megatron.start import ANEW, MegatronStart, NothingS
 from everstep.trainer.launch.resume import (
     NotResumable,
 )
-from everstep.trainer.script.training_options import training_options
+from everstep.trainer.script.training_data import is_other_data, training_data
+from everstep.trainer.script.training_options import attempt_options
 
 
 def as_ordered(
@@ -125,18 +127,50 @@ def check_is_requeue(
         return
     # The record may be from before or after an update. Repeating a command is never refused.
     before = found.earlier.config.get("script", {})
-    known = [last.options, training_options(before.get("arguments", script.arguments))]
+    known = [last.options, attempt_options(before.get("arguments", script.arguments))]
     if history.update and "script.arguments" in history.update["settings"]:
-        known.append(training_options(history.update["settings"]["script.arguments"]))
+        known.append(attempt_options(history.update["settings"]["script.arguments"]))
     is_resized = before.get("world_size") != script.world_size
-    new = new_options(training_options(script.arguments), known, is_resized=is_resized)
-    if not new:
+    new = new_options(attempt_options(script.arguments), known, is_resized=is_resized)
+    if new:
+        _refuse_attempt(", ".join(new), found, config, run_dir)
+
+
+def check_same_data(
+    found: MegatronStart, config: RunConfig, run_dir: Path, *, may_be_running: bool
+) -> None:
+    """Raise NotResumable if a start that ignores --ckpt-step has other data than the last one."""
+    step = config.megatron.load.step
+    arguments = config.script.arguments
+    resumes = found.checkpoint or found.snapshot_on_disk
+    is_new_order = found.is_ordered and found.abandoned
+    if step in (None, found.iteration) or found.earlier is None or is_new_order or not resumes:
         return
+    before = tuple(found.earlier.config.get("script", {}).get("arguments", arguments))
+    if may_be_running and before == arguments:
+        # An edited blend file must not cost a running job its controller.
+        return
+    try:
+        last = read_last_load(found.save)
+        now = training_data(arguments)
+        if last is None or not is_other_data(last.data, now):
+            return
+        update = History(run_dir).update
+    except OSError as error:
+        raise NotResumable(f"The run's records cannot be read: {error}") from None
+    # The record may be from before or after an update.
+    known = [before, update["settings"].get("script.arguments", before)] if update else []
+    if all(is_other_data(training_data(command), now) for command in known):
+        _refuse_attempt("the training data", found, config, run_dir)
+
+
+def _refuse_attempt(changed: str, found: MegatronStart, config: RunConfig, run_dir: Path) -> None:
+    load = config.megatron.load
     go_back = "choose another --save and --run-dir"
     if is_same_folder(load.folder, found.save) and not load.renumbers:
         go_back = f"run `everstep rollback {run_dir} --to {load.step}`, and repeat this command"
     raise NotResumable(
-        f"The command changes {', '.join(new)}, but still has --ckpt-step {load.step}, which "
+        f"The command changes {changed}, but still has --ckpt-step {load.step}, which "
         f"applies only once. To try again from that checkpoint, {go_back}. To continue after "
         f"iteration {found.iteration} with the new values, remove --ckpt-step."
     )

@@ -68,7 +68,7 @@ def order_since(
 def new_options(
     now: Mapping[str, str], known: Sequence[Mapping[str, str]], *, is_resized: bool
 ) -> list[str]:
-    """Name the `training_options` whose values are in none of the run's `known` commands."""
+    """Name the `attempt_options` whose values are in none of the run's `known` commands."""
     names = set(now).union(*known)
     new = {name for name in names if all(each.get(name) != now.get(name) for each in known)}
     if is_resized:
