@@ -92,9 +92,9 @@ def run_and_exit(
 
     With `follows_save`, the run moves to SAVE/run if the ranks find another --save.
     """
-    from everstep.elastic.run_files.earlier_run import read_config
     from everstep.trainer.config.facts import relaunched, with_earlier_correction
     from everstep.trainer.config.file import ConfigError
+    from everstep.trainer.launch.earlier_facts import settings_that_hold
     from everstep.trainer.launch.local import run_job
     from everstep.trainer.launch.loop_choice import default_run_dir
     from everstep.trainer.launch.prepare import RunRefused
@@ -106,7 +106,7 @@ def run_and_exit(
     existing = Existing.REFUSE if new else Existing.RESUME
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:
-            loaded = with_earlier_correction(loaded, read_config(target))
+            loaded = with_earlier_correction(loaded, settings_that_hold(target))
             ended = run_job(loaded, injected, target, loaded.job, existing=existing)
         while ended.relaunch is not None:
             typer.echo(outcome_line(ended.outcome, ended.reason))

@@ -9,18 +9,30 @@ from typing import Any
 
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
+from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import MOST_STEPS, RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
 
 Sections = dict[str, dict[str, Any]]
 
 
-def facts_without_hooks(ranks: int, why: str) -> Sections:
-    """Return the facts of a job that everstep can only restart, with a replica for each rank."""
+def facts_without_hooks(
+    ranks: int, why: str, save: str | None = None, *, resumes: bool = False
+) -> Sections:
+    """Return the facts of a job that everstep can only restart, with a replica for each rank.
+
+    If its --save is known, `resumes` says whether the command loads the newest checkpoint there.
+    """
+    megatron: dict[str, Any] = {
+        "why_no_hooks": why,
+        "why_not_fewer": "everstep only restarts its command",
+    }
+    if save:
+        megatron |= {"plain_save": save, "resumes_by_itself": resumes}
     return {
         "script": {"world_size": ranks},
         "parallel": {"tensor": 1, "pipeline": 1, "replicas": ranks},
-        "megatron": {"why_no_hooks": why, "why_not_fewer": "everstep only restarts its command"},
+        "megatron": megatron,
         # The planner needs some batch.
         "train": {
             "steps": MOST_STEPS,
@@ -44,10 +56,8 @@ def facts_in(settings: Mapping[str, Any]) -> Sections:
 
 
 def facts_for_size(earlier: Mapping[str, Any], ranks: int) -> Sections | None:
-    """Return a run's facts for so many ranks, if these make whole replicas."""
+    """Return the facts of a run with hooks for so many ranks, if these make whole replicas."""
     facts = facts_in(earlier)
-    if why := facts["megatron"].get("why_no_hooks"):
-        return facts_without_hooks(ranks, why)
     facts["megatron"].pop("facts_from", None)
     parallel = facts["parallel"]
     facts["script"]["world_size"] = ranks
@@ -81,7 +91,18 @@ def relaunched(config: RunConfig, request: Relaunch) -> RunConfig:
     """Return the job that `request` asks for, whatever facts it had so far. Raises ConfigError."""
     if request.facts:
         return with_facts(config, json.loads(request.facts), "ranks")
-    return with_facts(config, facts_without_hooks(config.parallel.devices, request.reason), "ranks")
+    return _without_hooks(config, request.reason, "ranks")
+
+
+def _without_hooks(config: RunConfig, why: str, source: str) -> RunConfig:
+    save = config.megatron.plain_save
+    resumes = config.megatron.resumes_by_itself
+    if config.checkpoint.is_on:
+        save = config.checkpoint.location
+        load = config.megatron.load
+        resumes = is_same_folder(load.folder, save) and not (load.step or load.renumbers)
+    facts = facts_without_hooks(config.parallel.devices, why, save, resumes=resumes)
+    return with_facts(config, facts, source)
 
 
 def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> RunConfig:
@@ -92,9 +113,11 @@ def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> Ru
     was_corrected = earlier.get("megatron", {}).get("facts_from", "read") != "read"
     if not was_corrected or config.megatron.why_no_hooks or not _is_same_command(config, earlier):
         return config
-    if facts := facts_for_size(earlier, config.parallel.devices):
-        # The batch may not suit another number of GPUs.
-        with suppress(ConfigError):
+    # The batch may not suit another number of GPUs.
+    with suppress(ConfigError):
+        if why := earlier["megatron"].get("why_no_hooks"):
+            return _without_hooks(config, why, "earlier_ranks")
+        if facts := facts_for_size(earlier, config.parallel.devices):
             return with_facts(config, facts, "earlier_ranks")
     return config
 

@@ -52,6 +52,7 @@ from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.execs import Exec, on_exec
+from everstep.trainer.script.plain_load import PlainLoad
 from everstep.trainer.script.tracebacks import users_traceback
 
 _MOST_EXECS: Final = 5
@@ -131,7 +132,9 @@ class _Read:
                     raise outcome
                 flags = _flags(self.script, outcome, grids, found, self.execs)
                 new = tuple(str(path) for path in self.process.files.created if path.is_dir())
-                answer = msgspec.structs.replace(flags, files=files(), folders=new)
+                answer = msgspec.structs.replace(
+                    flags, files=files(), folders=new, plain_load=_plain_load(outcome)
+                )
                 found.error = found.error or _unseen_load(outcome)
             except BaseException as error:
                 answer = _after_error(self.script, error, found)
@@ -201,17 +204,30 @@ def _after_error(
         )
     else:
         return Inconclusive(f"Reading {script.path} raised:\n{users_traceback(error)}")
-    flags, args = without_hooks(script, why), parsed_flags()
+    args = parsed_flags()
+    load = _plain_load(args)
+    flags = without_hooks(script, why, load)
     # The other notes are about flags that the hooks would have switched off.
     flags.notes.extend(note for note in found.notes if note.startswith("WARNING"))
     flags.supplied.extend(note for note in found.supplied if note.startswith("WARNING"))
-    save, load = (absolute_path(getattr(args, name, None)) for name in ("save", "load"))
-    if args is not None and not (save and is_same_folder(load, save)):
+    if args is not None and not (load and load.resumes):
         flags.notes.append(
-            "WARNING: A restart loses all steps unless --save and --load name the same directory, "
-            "or megatron.resume_arguments names a checkpoint."
+            "WARNING: A restart cannot resume unless --save and --load name the same directory, "
+            "without --finetune or --ckpt-step, or megatron.resume_arguments names a checkpoint."
         )
+    save = absolute_path(getattr(args, "save", None))
     return msgspec.structs.replace(flags, own_save=save, has_failed=isinstance(error, ReadFailed))
+
+
+def _plain_load(args: Namespace | None) -> PlainLoad | None:
+    """Return what the flags say, of which a fork may lack any."""
+    save = absolute_path(getattr(args, "save", None))
+    if save is None or getattr(args, "skip_train", False):
+        return None
+    sets_iteration = getattr(args, "override_ckpt_iteration", None) is not None
+    renumbers = sets_iteration or bool(getattr(args, "finetune", False))
+    folder = absolute_path(getattr(args, "load", None))
+    return PlainLoad(save, folder, getattr(args, "ckpt_step", None), renumbers)
 
 
 def _flags(

@@ -50,7 +50,6 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.protocol.plan import NoPlan
-from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.lines import read_backward, read_summary
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
@@ -59,6 +58,7 @@ from everstep.health.formatting import step_noun
 from everstep.health.node_signals import NodeState
 from everstep.trainer.config.facts import relaunched, with_earlier_correction, with_facts_of
 from everstep.trainer.config.run import RunConfig
+from everstep.trainer.launch.earlier_facts import settings_that_hold
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_code import join_allocation
 from everstep.trainer.launch.loop import Prepared
@@ -127,7 +127,9 @@ class Rendezvous:
         if running := _running_settings(folder):
             self._corrected = partial(with_facts_of, settings=running)
         elif self._job is None:
-            self._corrected = partial(with_earlier_correction, earlier=read_config(self._run_dir))
+            self._corrected = partial(
+                with_earlier_correction, earlier=settings_that_hold(self._run_dir)
+            )
         self._check(is_server=allocation.node < SERVERS)
         if end := self._already_done():
             membership = NodeMembership(allocation.name, 0, (self._info,), end)

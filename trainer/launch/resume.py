@@ -22,13 +22,11 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_config, read_earlier
 from everstep.elastic.run_files.run_dir import STEPS, RunDirTaken, check_free
-from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
+from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, TRAINS_NOTHING
 from everstep.trainer.config.run import RunConfig
 
 BRIEF_SECONDS: Final = 2.0
 """The time for which a process retries a read that it can do without."""
-_ENDS_EARLY: Final = "the script ended without calling pretrain"
-"""The beginning of `megatron.why_no_hooks` for a script that exits with 0, as on a stop file."""
 
 
 class NotResumable(ValueError):
@@ -126,7 +124,7 @@ def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
     """Return the directory for a job's files. One that will not train leaves a run's alone."""
     if config.megatron.why_no_snapshots == TRAINS_NOTHING and loop_of_run(run_dir):
         return run_dir / "evaluation"
-    if (config.megatron.why_no_hooks or "").startswith(_ENDS_EARLY) and loop_of_run(run_dir):
+    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY) and loop_of_run(run_dir):
         return run_dir / "without_training"
     return run_dir
 

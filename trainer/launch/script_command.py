@@ -21,6 +21,7 @@ from everstep.trainer.launch.megatron.command_form import script_of
 from everstep.trainer.launch.megatron.first_save import (
     first_save,
     has_new_arguments,
+    save_of_first_node,
     shared_run_dir,
 )
 from everstep.trainer.launch.megatron.flags import (
@@ -144,6 +145,12 @@ class Launch(Command):
         )
         if self.run_dir is None:
             return flags
+        megatron = flags.settings["megatron"]
+        if self.is_allocated and "plain_save" in megatron:
+            # The nodes need the same settings, even if the script puts the time into that name.
+            megatron["plain_save"] = save_of_first_node(
+                script, megatron["plain_save"], self.run_dir
+            )
         first = first_save(script, flags.settings, self.run_dir, has_other_nodes=self.is_allocated)
         return keeping_save(
             script, flags, first, is_new_command=has_new_arguments(script, self.run_dir)

@@ -22,7 +22,6 @@ from everstep.elastic.launch.refusals import describe_refusals, read_refusals
 from everstep.elastic.launch.stored_job import NoJob, Notify
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.protocol.keys import settings_key
-from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import Store, StoreUnavailable
@@ -32,6 +31,7 @@ from everstep.trainer.config.file import ConfigError
 from everstep.trainer.config.megatron_defaults import HEALTH
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
+from everstep.trainer.launch.earlier_facts import settings_that_hold
 from everstep.trainer.launch.job_code import STORE_SECONDS
 from everstep.trainer.launch.run_spec import for_workers
 from everstep.trainer.launch.script_command import read_short_job
@@ -50,7 +50,7 @@ def for_agent(short: ShortJob, run_dir: Path) -> RunConfig:
             if for_workers(config, run_dir).model_dump(mode="json") == stored:
                 return config
     config = read_short_job(short, run_dir, has_other_nodes=True)
-    return with_earlier_correction(config, read_config(run_dir))
+    return with_earlier_correction(config, settings_that_hold(run_dir))
 
 
 def for_controller(short: ShortJob, run_dir: Path, notify: Notify) -> RunConfig:

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from everstep.elastic.config.limits import MOST_SCRIPT_BYTES, LimitExceeded, read_limited
 from everstep.elastic.linux.readers import readers_of
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.script.libraries import libraries_digest
 from everstep.trainer.script.snapshot import Import, Snapshot, absolute
 
 # Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
@@ -71,7 +72,13 @@ def completed(
     known = list(snapshot.imported.values())
     traced = sorted(filter(search.is_users, map(absolute, files)))
     whole = search.extended([*known, *traced], [])
-    return replace(whole, is_complete=True, imports=tuple(imports), readers=readers_of(whole.files))
+    return replace(
+        whole,
+        is_complete=True,
+        imports=tuple(imports),
+        readers=readers_of(whole.files),
+        libraries=libraries_digest(),
+    )
 
 
 class _Search:

@@ -91,3 +91,19 @@ def test_a_stopped_and_a_silent_command_resume_from_the_newest_complete_checkpoi
     for rank in range(2):
         assert f"start 2 of rank {rank} loads ['step-10']" in run.output
     assert not entries(run, "failure") and not run.left_over
+
+
+def test_a_command_that_would_overwrite_its_checkpoints_is_not_started_again(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import os, pathlib\n"
+        "if os.environ['RANK'] == '0':\n"
+        "    tracker = pathlib.Path(__file__).with_name('latest_checkpointed_iteration.txt')\n"
+        "    tracker.write_text('1' if tracker.exists() else '8')\n"
+        "    os.kill(os.getpid(), 9)\n"
+    )
+    flags = f"--load base --save {tmp_path} --save-interval 4"
+    run = run_script(tmp_path, OPTIONS, script, flags, digests=False)
+    assert run.summary["outcome"] == "halted", run.output
+    assert f"give --load {tmp_path}" in entries(run, "halt")[0]["reason"]
+    assert (tmp_path / "latest_checkpointed_iteration.txt").read_text() == "8"

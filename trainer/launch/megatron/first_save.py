@@ -17,14 +17,20 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.script import Script
 from everstep.trainer.script.command_line import last_values
+from everstep.trainer.script.save_names import is_renamed
 
 
 def first_save(script: Script, read: Sections, run_dir: Path, *, has_other_nodes: bool) -> str:
     """Return the --save of the run's earlier start, or else of the first node that read it."""
-    own, given = _save_in(read), given_save(script)
     if earlier := _save_in(dict(read_config(run_dir))):
         return earlier
-    if own and own != given and has_other_nodes:
+    own = _save_in(read)
+    return save_of_first_node(script, own, run_dir) if has_other_nodes else own
+
+
+def save_of_first_node(script: Script, own: str, run_dir: Path) -> str:
+    """Return the --save that the first node has read for this command. This one has read `own`."""
+    if own and own != given_save(script):
         link = run_dir / "allocations" / f"save-{xxh3_64_hexdigest(msgspec.json.encode(script))}"
         # Nodes that cannot agree here are refused at their rendezvous.
         with suppress(OSError):
@@ -57,9 +63,10 @@ def with_first_save(
     if appends and not first.startswith(given):
         return None
     # A date stays the same between two reads, but new arguments may name another experiment.
-    is_dated = appends and re.sub(r"\d", "", now) == re.sub(r"\d", "", first)
-    if (is_new_command or not is_dated) and _save_in(read_again()) == now:
-        return None
+    if is_new_command or not (appends and is_renamed(first, now)):
+        again = _save_in(read_again())
+        if again == now or not is_renamed(first, now, again):
+            return None
     megatron = dict(read["megatron"])
     if "load" in megatron:
         megatron["load"] = {name: _moved(it, now, first) for name, it in megatron["load"].items()}

@@ -20,6 +20,7 @@ from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script import snapshot
+from everstep.trainer.script.plain_load import PlainLoad
 
 READING: Final = "everstep.trainer.inspection.megatron_script"
 
@@ -47,6 +48,8 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """The directories that the script made, and that were discarded after the read."""
     has_failed: bool = False
     """Whether the script gets no hooks only because its read has failed."""
+    plain_load: PlainLoad | None = None
+    """What the script would save and load without hooks, if it has parsed a --save."""
 
 
 def why_unread(script: Script, protection: str) -> str:
@@ -63,9 +66,11 @@ def why_unread(script: Script, protection: str) -> str:
     return ""
 
 
-def without_hooks(script: Script, why: str) -> Flags:
+def without_hooks(script: Script, why: str, load: PlainLoad | None = None) -> Flags:
     """Return the settings of a job that everstep can only restart, with a replica for each rank."""
-    return Flags(facts_without_hooks(script.world_size or 1, why), [], (), ())
+    save, resumes = (load.save, load.resumes) if load else (None, False)
+    facts = facts_without_hooks(script.world_size or 1, why, save, resumes=resumes)
+    return Flags(facts, [], (), (), plain_load=load)
 
 
 def read_flags(script: Script, *folders: str) -> Flags:

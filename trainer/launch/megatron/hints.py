@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -19,16 +19,22 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.facts import facts_for_size, facts_in
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.config.script import Script
+from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.megatron import flags as megatron_flags
-from everstep.trainer.launch.megatron.first_save import given_save, save_of_bridge
+from everstep.trainer.launch.megatron.first_save import (
+    given_save,
+    has_new_arguments,
+    save_of_bridge,
+)
 from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
+from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
 
 Read = Callable[[Script], Flags]
+_UNREADABLE: Final = "the script cannot be read"
 _ONLY_PARSES: Final = Path(__file__).parents[2] / "inspection/command_line_alone.py"
 
 
@@ -37,12 +43,17 @@ def hint_for_command(
 ) -> Flags:
     """Return the facts of the read, or else of the run or the command line. Raises ModelRefused."""
     flags, error = _try_read(read, script)
+    may_miss_run = (
+        bool(error) and may_guess and not (run_dir or is_dry_run) and _may_hide_run(script)
+    )
+    if may_miss_run:
+        flags, error = _try_read(read, script)
     failure = error or _failure_in(flags)
     if not failure:
         earlier = read_config(run_dir) if run_dir and not may_guess else {}
         why = earlier.get("megatron", {}).get("why_no_hooks")
         # The read of the run's first start may have failed by chance.
-        return without_hooks(script, why) if why else flags
+        return without_hooks(script, why, flags.plain_load) if why else flags
     save = flags.own_save or given_save(script) or save_of_bridge(script)
     run_dir = run_dir or (Path(save, "run") if save else None)
     guess = _guess(read, script, run_dir) if may_guess else None
@@ -51,9 +62,42 @@ def hint_for_command(
     if error and is_dry_run:
         # Its job file would keep the level `restarts` after the error is fixed.
         raise Inconclusive(f"{error}\nA start would run this command at the level `restarts`.")
+    if error and may_miss_run:
+        raise Inconclusive(
+            f"{error}\nThe read has failed twice, and only the script knows its --save, so the job "
+            "might start over on top of a run. Repeat the command when that error is gone, or "
+            "give --run-dir, which for an existing run is the folder `run` in its --save."
+        )
     if error:
         flags.notes.append(f"WARNING: {error}")
+    if run_dir and flags.plain_load is None:
+        flags.settings["megatron"] |= _earlier_plain_facts(script, run_dir)
     return structs.replace(flags, own_save=save or None)
+
+
+def _may_hide_run(script: Script) -> bool:
+    """Return whether a command without --run-dir may have a run that only a read would find."""
+    if count_accelerators() == 0:
+        # Only a run with hooks lies in its --save, and that needs GPUs.
+        return False
+    if save := given_save(script) or save_of_bridge(script):
+        # The script may add to that name.
+        return not read_config(Path(save, "run")) and any(Path(save).glob("*/run/config.yaml"))
+    # A command whose read always fails has had its runs here.
+    latest = max(Path("runs").glob(f"{job_name(script)}-[0-9]*"), default=None)
+    earlier = read_config(latest) if latest else {}
+    why = earlier.get("megatron", {}).get("why_no_hooks") or ""
+    return not (why.startswith(_UNREADABLE) and earlier["script"]["path"] == script.path)
+
+
+def _earlier_plain_facts(script: Script, run_dir: Path) -> dict[str, Any]:
+    """Return what the last start of this command without hooks knew about its --save."""
+    megatron = (
+        {} if has_new_arguments(script, run_dir) else read_config(run_dir).get("megatron", {})
+    )
+    return {
+        name: megatron[name] for name in ("plain_save", "resumes_by_itself") if megatron.get(name)
+    }
 
 
 def hint_for_file(read: Read, config: RunConfig) -> Flags:
@@ -99,7 +143,7 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
             raise ModelRefused(str(error)) from None
         last_line = gist(str(error).strip().splitlines()[-1])
         why = (
-            f"the script cannot be read ({last_line}); let it reach pretrain while "
+            f"{_UNREADABLE} ({last_line}); let it reach pretrain while "
             "TORCHELASTIC_RUN_ID is `read`"
         )
         return without_hooks(script, why), str(error).strip()

@@ -18,6 +18,7 @@ from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS
 from everstep.trainer.config.updated import value_of
+from everstep.trainer.script.save_names import is_renamed
 
 _LAYOUT: Final = ("parallel.tensor", "parallel.pipeline", "megatron.context")
 """What is compared on another number of GPUs, from which a script may work out all else."""
@@ -74,7 +75,11 @@ class Comparison:
         values = (word.rpartition("=")[2] for word in self.hint.script.arguments)
         is_given = any(Path(value).absolute() == Path(real) for value in values)
         is_misread = not self.resumes and any(self._of_sizes(facts))
-        if is_given or is_misread or not _is_renamed(self.hint.checkpoint.location, real):
+        hinted = self.hint.checkpoint.location
+        # A read has run the same script in the same environment. An older hint may be that of
+        # another experiment.
+        is_new_name = is_renamed(hinted, real) if self._is_unread else _has_new_id(hinted, real)
+        if is_given or is_misread or not is_new_name:
             return False
         return not Path(real, TRACKER).exists()
 
@@ -147,7 +152,7 @@ class Comparison:
             yield real.why_exact_batch.partition("; ")[0]
 
 
-def _is_renamed(hinted: str, real: str) -> bool:
+def _has_new_id(hinted: str, real: str) -> bool:
     """Return whether two paths differ as those with a timestamp, a counter or a random id do."""
     names = set(Path(hinted).parts) ^ set(Path(real).parts)
     return not real.startswith(hinted) and all(re.search(r"\d", name) for name in names)

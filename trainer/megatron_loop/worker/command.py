@@ -35,6 +35,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
+from everstep.health.error_causes import ErrorCause
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
@@ -46,6 +47,7 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     output_since,
     status_behind_shell,
 )
+from everstep.trainer.megatron_loop.worker.command_guard import why_not_to_start
 from everstep.trainer.megatron_loop.worker.command_resume import choose, share, shared
 from everstep.trainer.process.errors import recording_errors
 
@@ -125,15 +127,22 @@ class _Command:
 
     def _choose_resume(self) -> tuple[str, ...] | None:
         """Return the arguments that all ranks add, or report why none may start and return None."""
-        assignment, arguments = self._assignment, None
-        setting = assignment.config.megatron.resume_arguments
+        assignment = self._assignment
+        config = assignment.config
+        is_restart = assignment.plan.generation > 1
+        arguments = None
         try:
-            arguments, warning = choose(setting, is_restart=assignment.plan.generation > 1)
+            choice = choose(config.megatron.resume_arguments, is_restart=is_restart)
+            refusal = "" if choice.arguments else why_not_to_start(config, is_restart=is_restart)
         except OSError as error:
             problem = f"unreadable checkpoints ({type(error).__name__}: {error})"
             self._link.send(ScriptRaised(*self._sender, 0, problem, problem))
         else:
-            self._link.send(ResumeChosen(*self._sender, arguments, warning))
+            if refusal:
+                self._link.send(ScriptRaised(*self._sender, 0, refusal, "", ErrorCause.REFUSAL))
+            else:
+                arguments = choice.arguments
+                self._link.send(ResumeChosen(*self._sender, *choice))
         share(assignment, arguments)
         return arguments
 

@@ -1,17 +1,35 @@
 """A run keeps its first --save only if the script itself keeps changing the name."""
 
+from datetime import UTC, datetime
+
 import pytest
 
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.first_save import with_first_save
+from everstep.trainer.script import save_names
 
 CASES = {
     "a date": ("/ck/0101", "/ck/0102", "/ck/0102", False, True),
     "a time, with more iterations": ("/ck/1200", "/ck/1300", "/ck/1301", True, True),
+    "a date in full": ("/ck/gpt3-2026-12-31", *["/ck/gpt3-2027-01-02"] * 2, False, True),
+    "a month's name": ("/ck/Dec31_23-59", *["/ck/Jan02_13-00"] * 2, False, True),
+    "a date and a counter": ("/ck/v0-261231", "/ck/v9-270102", "/ck/v10-270102", False, True),
+    "a random name": ("/ck/run_x7", "/ck/run_a_b", "/ck/run_qq", False, True),
+    "a date of the data": ("/ck/2024-03-01", *["/ck/2024-06-01"] * 2, False, False),
+    "a sweep": ("/ck/dropout-0.0", *["/ck/dropout-0.3"] * 2, False, False),
+    "a seed that equals the time": ("/ck/1259", "/ck/1300", "/ck/1300", False, False),
+    "a dated sweep": ("/ck/0101-seed1", *["/ck/0102-seed2"] * 2, False, False),
+    "seconds": ("/ck/1/0101-090000", "/ck/1/0102-125958", "/ck/1/0102-130009", True, True),
+    "a timed sweep": ("/ck/1/0101-090000", "/ck/2/0102-125958", "/ck/2/0102-130009", False, False),
     "another experiment": ("/ck/a", "/ck/b", "/ck/b", False, False),
     "a numbered experiment": ("/ck/exp1", "/ck/exp2", "/ck/exp2", True, False),
     "another --save": ("/old/1200", "/ck/1300", "/ck/1301", True, False),
 }
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    monkeypatch.setattr(save_names, "wall_clock", lambda: datetime(2027, 1, 2, 13, 1, tzinfo=UTC))
 
 
 @pytest.mark.parametrize(("first", "now", "again", "is_new", "keeps"), CASES.values(), ids=CASES)

@@ -1,0 +1,47 @@
+"""What a command without hooks saves and loads, as far as Megatron's flags tell."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from everstep.trainer.config.checkpoint_flags import trains_nothing
+from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.script.command_line import differences, last_values
+from everstep.trainer.script.training_options import field_name
+
+
+class PlainLoad(NamedTuple):
+    """A command's --save, --load and --ckpt-step, and whether it counts its iterations anew."""
+
+    save: str
+    folder: str | None
+    step: int | None = None
+    renumbers: bool = False
+
+    @property
+    def resumes(self) -> bool:
+        """Whether the command continues from whichever checkpoint is the newest in its --save."""
+        return is_same_folder(self.folder, self.save) and not (self.step or self.renumbers)
+
+
+def on_command_line(arguments: Sequence[str]) -> PlainLoad | None:
+    """Return what the flags or Bridge's overrides say, or None if they leave that to the script."""
+    given = {}
+    for option in differences((), arguments):
+        if option.name.startswith(("--", "checkpoint.", "train.", "validation.")):
+            name = field_name(option.name)
+            value = [*last_values(arguments, option.name), "true"][0]
+            given[name] = "" if value.lower() in ("null", "none", "false") else value
+    # Megatron requires an interval, whereas a recipe or another program may have a default --load.
+    is_of_megatron = bool(last_values(arguments, "--save-interval"))
+    if not given.get("save") or trains_nothing(given) or not (is_of_megatron or "load" in given):
+        return None
+    step = given.get("ckpt_step", "")
+    return PlainLoad(
+        str(Path(given["save"]).absolute()),
+        given.get("load") or None,
+        int(step) if step.isdecimal() else None,
+        bool(given.get("finetune") or given.get("override_ckpt_iteration")),
+    )
