@@ -409,6 +409,10 @@ def _other_save(found: MegatronStart, run_dir: Path) -> str | None:
     if earlier is None or not earlier.committed_steps or "checkpoint" not in earlier.config:
         return None
     location = str(earlier.config["checkpoint"].get("location", ""))
+    megatron = earlier.config.get("megatron", {})
+    if megatron.get("why_no_hooks"):
+        # A job without hooks may not have known its --save.
+        location = megatron.get("plain_save") or found.save
     before = location if Path(location).is_absolute() else ""
     if not (before and found.save):
         return None if before == found.save else before

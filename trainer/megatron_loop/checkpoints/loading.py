@@ -34,7 +34,8 @@ from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, Megatron
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
 from everstep.trainer.script.torchrun_flags import how_to_skip
-from everstep.trainer.script.training_options import training_options
+from everstep.trainer.script.training_data import training_data
+from everstep.trainer.script.training_options import attempt_options
 
 T = TypeVar("T")
 
@@ -133,10 +134,11 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
         in_load = config.megatron.load.offered_iteration()
     if in_load is None and before is not None:
         in_load = before.in_load
-    options = training_options(config.script.arguments)
+    options = attempt_options(config.script.arguments)
+    data = training_data(config.script.arguments) if config.megatron.load.step else []
     sizes = parallel_sizes(config)
     record = LastLoad(
-        flags, plan.generation, iteration, tracked, is_ordered, own, in_load, options, sizes
+        flags, plan.generation, iteration, tracked, is_ordered, own, in_load, options, sizes, data
     )
     try:
         write_last_load(save, record)
