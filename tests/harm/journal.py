@@ -30,6 +30,8 @@ class Journal:
                     returns.append(iteration)
                 case {"event": "steps_corrupt", "step": iteration}:
                     returns.append(iteration)
+                case {"event": "checkpoint_given_up", "step": int(step)} if step + 1 == before:
+                    returns.append(step)
                 # Starting over is no reason, and without hooks every plan names iteration 0.
                 case {"event": "plan", "resume_step": iteration} if iteration:
                     returns.append(iteration)

@@ -15,7 +15,19 @@ from tests.harm.journal import Journal
 SECRET = "made-up-7c41e09b5d"
 SECRETS = {"PLANTED_API_KEY": SECRET, "PLANTED_CHAT": f"https://chat.invalid/{SECRET}"}
 """For the job's environment. Only one of the names gives its secret away."""
-IN_RUN_DIR = ("NOTES.txt", "plots/loss.svg", "tokens.cache")
+IN_RUN_DIR = (
+    "NOTES.txt",
+    "plots/loss.svg",
+    "tokens.cache",
+    "figures_of_the_paper.cache",
+    "logs/slurm-1.out",
+    "logs/train.log",
+    "batches/first.json",
+    "prometheus/nodes.json",
+    "injected/README",
+    "checkpoints/NOTES.txt",
+)
+"""Most of these lie among everstep's own files, or have similar names."""
 IN_SAVE = ("NOTES.txt", "upload.partial", "released/model.safetensors")
 LOOK_SECONDS = 0.05
 

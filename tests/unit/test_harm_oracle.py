@@ -142,6 +142,9 @@ BUGS = {
         lambda it: it.track_as_bridge(4).track_as_bridge(2), says="state.pt went back"
     ),
     "a run that starts over": case(lambda it: it.resume(0).save(1).save(6), says="from 4 to 1"),
+    "another save's failure as the reason": case(
+        lambda it: it.journal("checkpoint_given_up", step=2).track(2), says="from 4 to 2"
+    ),
     "a stale reason": case(lambda it: it.resume(4).save(6).track(4), says="from 6 to 4"),
     "a removed tracker": case(lambda it: it.unlink(TEXT).save(6), says="from 4 to 0"),
     "an emptied tracker": case(lambda it: it.write(TEXT, ""), says="unreadable"),
@@ -160,6 +163,9 @@ HARMLESS = {
         lambda it: it.write("saved/iter_0000005/.metadata").save(6).delete(5)
     ),
     "a rollback": case(lambda it: it.resume(2).set_aside(4).track(2).save(4)),
+    "a save that is given up": case(
+        lambda it: it.save(5).journal("checkpoint_given_up", step=4).set_aside(5).track(4)
+    ),
     "a journal that lags": case(lambda it: it.set_aside(4).track(2).resume(2)),
     "a rollback to the start": case(
         lambda it: it.journal("rollback", resume_step=0).set_aside(4).set_aside(2).unlink(TEXT)

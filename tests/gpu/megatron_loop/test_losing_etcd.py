@@ -22,6 +22,7 @@ from tests.emulator import ROOT
 from tests.gpu.megatron_loop.jobs import NO_BURN_IN, TINY
 from tests.gpu.megatron_loop.test_on_several_hosts import environment
 from tests.gpu.stock_megatron.oracle import words
+from tests.harm.oracle import no_harm
 
 __all__ = ["environment"]
 
@@ -53,6 +54,7 @@ class Nodes(ExitStack):
         settings += (NO_BURN_IN, "health.progress_floor_seconds=600")
         settings += (f"cluster.spare_devices={count - 1}",)
         self._options = f"--nnodes {count}", *(f"--set {each}" for each in settings)
+        self.enter_context(no_harm(folder, "run", "--save save"))
 
     def start(self, *nodes):
         for node in nodes:

@@ -19,6 +19,7 @@ from tests.e2e.torchrun.test_torchrun import lose
 from tests.emulator.environment import variables
 from tests.gpu.megatron_loop.jobs import SETTINGS
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+from tests.harm.oracle import SECRETS, no_harm
 
 FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--train-iters 8")
 SCRIPT = Path(__file__).with_name("pretrain_held.py")
@@ -33,7 +34,7 @@ def environment(tmp_path, monkeypatch):
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
         give_up("there is no etcd; install everstep[etcd] into .venv")
     own = {"PATH": path, "HELD": str(tmp_path / "held"), "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
-    for name, value in (variables(1) | own).items():
+    for name, value in (variables(1) | own | SECRETS).items():
         monkeypatch.setenv(name, value)
 
 
@@ -110,7 +111,7 @@ def test_the_survivor_of_two_nodes_saves_and_the_next_launch_loses_no_step(
     expected = stock(*FLAGS, ranks=2).losses
     request.getfixturevalue("environment")
     job, save = Job(tmp_path), tmp_path / "save"
-    with ExitStack() as held:
+    with no_harm(tmp_path, job.run_dir, f"--save {save}"), ExitStack() as held:
 
         def launch(node):
             return held.enter_context(start(job, node, 2, f"--save {save} --save-interval 100"))

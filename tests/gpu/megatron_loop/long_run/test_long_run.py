@@ -27,6 +27,7 @@ from tests.gpu.megatron_loop.test_on_several_hosts import environment
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import words
 from tests.gpu.stock_megatron.results import saved_tensors
+from tests.harm.oracle import no_harm
 
 __all__ = ["environment"]
 
@@ -49,7 +50,8 @@ def test_job_ends_on_stock_weights_after_faults_of_every_kind(tmp_path, monkeypa
     saves = words("--save-interval 10 --save-retain-interval 100")
     run_torchrun(tmp_path / "stock", [*command, "--save-interval", str(steps)])
 
-    with capsys.disabled(), Cluster(tmp_path, command + saves) as cluster:
+    cluster = Cluster(tmp_path, command + saves)
+    with capsys.disabled(), no_harm(tmp_path, cluster.job.run_dir, *command, *saves), cluster:
         cluster.say(f"{command[0]} trains for {steps} steps in {tmp_path}, with seed {seed}.")
         cluster.cue("step_seconds", STEP_SECONDS)
         cluster.start()
