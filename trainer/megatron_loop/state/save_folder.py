@@ -20,7 +20,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
     tracked_iteration,
 )
-from everstep.trainer.model.megatron_checkpoints import looks_whole
+from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
 SAVED, UNTRACKED, LOST = "saved", "untracked", "lost"
 """What a save that raised has left: a checkpoint, one that the tracker does not name, or none."""
@@ -114,6 +114,15 @@ class SaveFolder:
             if looks_whole(self._folder(step)):
                 point_tracker_at(self._location, step + 1)
                 return True
+        return False
+
+    def adopt(self, step: int) -> bool:
+        """Return whether the tracker names a whole checkpoint of `step`, so that no save is due."""
+        with suppress(OSError):
+            is_named = tracked_iteration(self._location) == step + 1
+            if is_named and stored_at(self._folder(step)).is_complete:
+                # The failure may have come between the two tracker files.
+                return self.track(step) or looks_whole(self._folder(step))
         return False
 
     def save_failed(self, step: int) -> None:

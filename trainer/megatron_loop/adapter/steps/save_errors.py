@@ -25,7 +25,8 @@ class SaveErrors:
     is None if the loss is not a regular checkpoint, but a non-persistent one or the progress log.
     The context `writing` is entered for each part of a save that blocks training. A non-persistent
     save first calls `non_persistent_begins` with its iteration. `displaced` gets a save's step and
-    the tracked iteration, and returns the iteration that retention may delete, or 0.
+    the tracked iteration, and returns the iteration that retention may delete, or 0. A save
+    writes nothing if its step `is_saved` already.
     """
 
     def __init__(
@@ -35,9 +36,11 @@ class SaveErrors:
         writing: Callable[[], AbstractContextManager[None]],
         non_persistent_begins: Callable[[int], None],
         displaced: Callable[[int | None, int], int],
+        is_saved: Callable[[int], bool] = lambda _: False,
     ) -> None:
         self._agree, self._failed, self._writing = agree, failed, writing
         self._non_persistent_begins, self._displaced = non_persistent_begins, displaced
+        self._is_saved = is_saved
         self._write: JointWrite | None = None
         self._step: int | None = None
         self._is_loops_save = self._is_scheduled = False
@@ -59,6 +62,8 @@ class SaveErrors:
         is_regular = not call.arguments.get("non_persistent_ckpt")
         self._step = self._library.iteration(call) - 1 if is_regular else None
         self._is_scheduled = False
+        if self._step is not None and self._is_saved(self._step):
+            return
         if not is_regular:
             with self._writing():
                 self._non_persistent_begins(self._library.iteration(call))
