@@ -88,7 +88,11 @@ class Saves:
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
         tidy = self._non_persistent_begins
-        hooks.attach(SaveErrors(self._agree, self._record_failure, writing, tidy, self._displaced))
+        self._may_repeat_save = assignment.snapshots.restore is not None
+        errors = SaveErrors(
+            self._agree, self._record_failure, writing, tidy, self._displaced, is_saved=self._adopt
+        )
+        hooks.attach(errors)
         hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue(), Savers())
 
     def begin(self, step: int, *, is_extra: bool = False) -> None:
@@ -166,6 +170,28 @@ class Saves:
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()
+
+    def _adopt(self, step: int) -> bool:
+        """Return whether an earlier plan has saved `step`, and failed before it could say so.
+
+        A second save would overwrite what may be the run's only checkpoint.
+        """
+        if not self._may_repeat_save:
+            return False
+        self._may_repeat_save = False
+        config = self._assignment.config
+        load = config.megatron.load
+        if (
+            load.renumbers
+            and load.folder
+            and is_same_folder(load.folder, config.checkpoint.location)
+        ):
+            # The tracker may still name the base model.
+            return False
+        is_saved = self._assignment.rank == 0 and self._folder.adopt(step)
+        if is_saved:
+            self._say(f"Iteration {step + 1} was saved before the failure, and is not saved again.")
+        return bool(self._agree([SAVED] * is_saved))
 
     def _is_in_spike(self) -> bool:
         return self.spike_since() is not None
