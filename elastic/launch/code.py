@@ -10,6 +10,7 @@ from uuid import uuid4
 
 from everstep.elastic.linux.readers import Readers
 from everstep.elastic.protocol.keys import settings_key
+from everstep.elastic.run_files.ownership import check_replaceable
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.port import Store
 
@@ -36,6 +37,7 @@ class Code:
 
         Raises OSError.
         """
+        check_replaceable(run_dir, [CODE_FILE])
         run_dir.mkdir(parents=True, exist_ok=True)
         partial = run_dir / f"{CODE_FILE}.{uuid4().hex}.partial"
         try:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,8 +23,11 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.earlier_run import STAGES
+from everstep.elastic.run_files.ownership import ForeignFile, is_ours
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
+    JOURNAL,
+    check_usable,
     read_inputs,
 )
 from everstep.trainer.config.megatron_checks import changed_settings
@@ -84,7 +88,22 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     if role.nodes:
         run = replace(run, absent_gpus=absent_gpus(config.cluster, count_accelerators()))
     run = _as_launched(run, role) if role.is_launched else _resumed(run, config, start)
+    if role.has_controller and not role.is_launched:
+        _check_run_dir(run, role)
     return Prepared(config, run, start)
+
+
+def _check_run_dir(run: RunSpec, role: Role) -> None:
+    """Raise RunRefused if a file of the user is where the run needs one of its own."""
+    # A job may start while the storage fails, since each replacement is checked again.
+    with suppress(OSError):
+        try:
+            check_usable(run.run_dir, [*run.inputs, CODE_FILE] if run.code else run.inputs)
+        except ForeignFile as error:
+            if role.nodes or not is_ours(run.run_dir, JOURNAL):
+                raise RunRefused(str(error)) from None
+            # A running job may be waiting for this controller.
+            print(f"WARNING: {error}", file=sys.stderr)
 
 
 def _check_loop(config: RunConfig, begun: str, run_dir: Path) -> None:
