@@ -29,6 +29,7 @@ from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.hints import job_code
 from everstep.trainer.launch.megatron.history import History
+from everstep.trainer.launch.megatron.ordered_start import check_same_data
 from everstep.trainer.launch.megatron.resume import look_at_save, start_problems
 from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.megatron.update_file import update_of
@@ -85,7 +86,10 @@ class MegatronLoop(Loop[MegatronStart]):
             return None
         new = None if role.existing is None else role.existing is Existing.REFUSE
         seconds = self.config.checkpoint.timeout_seconds
-        return look_at_save(self.config, run_dir, new=new, seconds=seconds)
+        found = look_at_save(self.config, run_dir, new=new, seconds=seconds)
+        may_be_running = role.is_launched or not role.nodes
+        check_same_data(found, self.config, run_dir, may_be_running=may_be_running)
+        return found
 
     def build(
         self, faults: tuple[Fault, ...], run_dir: Path, role: Role, found: MegatronStart | None

@@ -6,7 +6,6 @@ data sets. What cannot be put back halts the job if it is surely an edit, and is
 
 from __future__ import annotations
 
-import os
 import re
 import zlib
 from ast import literal_eval
@@ -15,7 +14,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import reduce
-from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.run_files.redaction import secrets_of_environment, without_secrets
@@ -23,8 +21,8 @@ from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.inputs.baseline import Baseline
 from everstep.trainer.megatron_loop.adapter.inputs.values import Values, is_path, literals
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.script.training_data import fingerprint
 
-SAMPLED_BYTES: Final = 4096
 _BLENDS: Final = ("blend", "blend_per_split")
 _OF_DATASETS: Final = (*_BLENDS, "split", "split_matrix", "random_seed", "mock")
 _OF_BLEND: Final = re.compile(r"(data_path|data_args_path|blend|blend_per_split)$")
@@ -164,12 +162,5 @@ def _fingerprints(config: Any) -> Values:
     prefixes = sorted({str(prefix) for blend in _blends(config) for prefix in blend[0]})
     # A blend may have thousands of files, on storage with a long latency.
     with ThreadPoolExecutor() as pool:
-        found = zip(prefixes, pool.map(_fingerprint, prefixes), strict=True)
-        return {prefix: fingerprint for prefix, fingerprint in found if fingerprint}
-
-
-def _fingerprint(prefix: str) -> str:
-    with suppress(OSError), Path(f"{prefix}.bin").open("rb") as file:
-        checksum = zlib.crc32(file.read(SAMPLED_BYTES))
-        return f"{file.seek(0, os.SEEK_END)} bytes with checksum {checksum:08x}"
-    return ""
+        found = zip(prefixes, pool.map(fingerprint, prefixes), strict=True)
+        return {prefix: it for prefix, it in found if it}
