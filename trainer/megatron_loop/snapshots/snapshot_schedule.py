@@ -28,6 +28,7 @@ from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers
 from everstep.trainer.megatron_loop.snapshots import pinned_buffers
 from everstep.trainer.megatron_loop.snapshots.network_note import NetworkNote
+from everstep.trainer.megatron_loop.snapshots.replica_check import ReplicaCheck
 from everstep.trainer.megatron_loop.snapshots.snapshot_cost import SnapshotCost
 from everstep.trainer.megatron_loop.snapshots.snapshot_memory import HostMemoryShort, SnapshotMemory
 from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snapshots
@@ -61,6 +62,8 @@ class SnapshotSchedule:
     ) -> None:
         self._assignment, self._link, self._interruption = assignment, link, watch.interruption
         self._watch = watch
+        self._votes = votes
+        self._replicas: ReplicaCheck
         self._done, self._small_state, self._proof = done, small_state, proof
         self._memory = SnapshotMemory(assignment, votes, watch.interruption)
         self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
@@ -186,6 +189,7 @@ class SnapshotSchedule:
         around(memory, "finalize", loggers.once_written)
         self._snapshots = Snapshots(state, memory, self._interruption, are_on=not self._why_none)
         self._snapshots.problem = self._objection
+        self._replicas = ReplicaCheck(state, self._votes)
         resources.callback(memory.close)
         resources.callback(self._snapshots.close)
         if assignment.snapshots.restore is not None:
@@ -252,6 +256,9 @@ class SnapshotSchedule:
         assert self._snapshots is not None
         step = self._done()
         self.use_freed_memory()
+        # This cannot wait for the next ballot, since a recovery also loads uncommitted snapshots.
+        if self._snapshots.are_on and (why := self._replicas.why_unlike()):
+            self.give_up(why)
         slot = self._commits.take_slot(step)
         if slot is not None and self._snapshots.are_on:
             with self.cost.starting():

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -167,6 +167,17 @@ class _Shard:
         return copies.get(self.weight, self.weight)
 
 
+class Replicated(NamedTuple):
+    """The state of which a rank believes that its whole data-parallel group has copies."""
+
+    layout: list[object]
+    """The names, dtypes and shapes of all tensors, in the order in which the ranks divide them."""
+    moments: dict[str, Tensor]
+    """The optimizer's plain tensors that have a value for each element of a weight."""
+    awaits_update: bool
+    """Whether the optimizer has yet to create its state."""
+
+
 class OptimizerState:
     """A rank's weights and optimizer state, which can be copied until the next optimizer step.
 
@@ -258,6 +269,15 @@ class OptimizerState:
             if own
         ]
 
+    def replicated(self) -> dict[str, Replicated]:
+        """Return what this rank takes for replicated in each of its groups, by the group's name."""
+        groups = {it.name: it.size for pair in self._owners for it in pair if it.size > 1}
+        found = {}
+        for name, size in groups.items():
+            of_group = (it for it in self._shards if it.name.startswith(f"{name} chunk "))
+            found[name] = _replicated([it for it in of_group if it.copies == size and it.size])
+        return found
+
     def weights(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the weights that this rank updates, each with the name of its parameter."""
         return ((shard.name, _local(shard.weight).detach()) for shard in self._trained)
@@ -338,6 +358,22 @@ class OptimizerState:
                     for name, start, stop, forms in read
                 )
                 broadcast(chain.from_iterable(of_parts), rank, group)
+
+
+def _replicated(shards: Sequence[_Shard]) -> Replicated:
+    layout: list[object] = []
+    moments = {}
+    for shard in shards:
+        is_trained = shard.optimizer is not None
+        state = shard.state.get(shard.updated, {}) if is_trained else {}
+        for kind, tensor in sorted(shard.tensors().items()):
+            layout.append((shard.name, is_trained, kind, tensor.dtype, tensor.shape))
+            is_plain = type(tensor) is Tensor and tensor.is_floating_point()
+            is_moment = is_plain and kind in state and tensor.numel() == shard.size
+            if is_moment and tensor.is_contiguous() and tensor.untyped_storage().size():
+                moments[f"{kind} of {shard.name}"] = tensor
+    states = [it.state.get(it.updated) for it in shards if it.optimizer is not None]
+    return Replicated(layout, moments, awaits_update=bool(states) and not any(states))
 
 
 def leaves(optimizer: Any) -> Iterator[Any]:
