@@ -64,6 +64,7 @@ the first row. |
 failures are apart |
 | A straggler | Ten times `health.straggler_seconds`, and twice as long each time |
 | Reduced TP, after a guest failed in its first iteration or ran out of memory | A day |
+| Snapshots, after one that the job took itself did not load | A day |
 | Snapshots that do not fit into host memory | Until a later recovery has enough memory |
 | A kind of recovery that [failed its check](recovery.md#how-a-recovery-is-checked), or guests \
 that the script rules out | Until the next start, because time does not change the script |

@@ -12,7 +12,7 @@ passes.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Set
 
 from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase
 from everstep.elastic.protocol.topology import Member
@@ -33,6 +33,10 @@ class Adoption:
     def awaited(self) -> Collection[Member]:
         """The workers that have not finished the current recovery phase. Empty after the last."""
         return next(filter(None, self._awaited.values()), ()) if self._awaited else self._involved
+
+    def awaited_in(self, phase: RecoveryPhase) -> Set[Member]:
+        """Return the workers that have not finished `phase`."""
+        return self._awaited.get(phase, self._involved)
 
     def record_phase(self, done: PhaseDone) -> list[tuple[RecoveryPhase, float]]:
         """Record that a worker finished a recovery phase (rebuild, reshard or resume).

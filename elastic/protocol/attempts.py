@@ -54,6 +54,8 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     bug_in: str | None = None
     why_hooks: str = ""
     """These two are as in `ScriptRaised`."""
+    is_in_load: bool = False
+    """Whether it came while the ranks were loading a snapshot."""
 
     @property
     def is_bug(self) -> bool:
@@ -115,6 +117,8 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
     """The step that should be on disk before the next plan starts."""
     drops_hooks: bool = False
     """Whether a halt turns into a launch without hooks, if that can continue the run."""
+    sets_snapshot_aside: bool = False
+    """Whether the next plan loads the newest checkpoint instead of any snapshot."""
 
 
 class Transient(msgspec.Struct, frozen=True, array_like=True):

@@ -10,8 +10,6 @@ import msgspec
 from everstep.elastic.protocol.recovery_checks import RecoveryKind
 
 NAMED_GPUS: Final = 8
-LOADING_SNAPSHOTS: Final = "loading snapshots"
-"""The feature without which a recovery ignores even the snapshots that exist."""
 
 
 class Subject(StrEnum):
@@ -72,7 +70,7 @@ class Ban(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     """The plan whose failure led to the ban, or 0."""
     feature: str | msgspec.UnsetType = msgspec.UNSET
-    """The name of the feature that has a bug."""
+    """The name of the feature that the ranks must not use, as for a bug."""
 
     @property
     def what(self) -> str:

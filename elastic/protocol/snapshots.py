@@ -155,6 +155,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The changes to the script's model that `verdicts` cover, such as fewer stages."""
     without: dict[str, str] = msgspec.field(default_factory=dict)
     """The features that are banned for bugs, as `ScriptRaised` names them, with the reasons."""
+    reads_other_copies: bool = False
+    """Whether a rank prefers the copy of a shard that it would normally try last."""
 
     def schedule_for(self, change: int) -> tuple[int, Recomputed]:
         """Return the group and the recomputation for a step of `change` more microbatches."""
@@ -170,6 +172,9 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         are unused, so that its workers compute the same digest.
         """
         values, known = astuple(self), self.__struct_fields__.index("check")
+        # Both copies have the same bytes, so older workers may ignore which one to read.
+        ignored = self.__struct_fields__.index("reads_other_copies")
+        values = values[:ignored] + values[ignored + 1 :]
         if self.check is not None:
             values = *values[:known], self.check.digested, *values[known + 1 :]
         return values if any(values[known:]) else values[:known]

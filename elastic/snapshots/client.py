@@ -289,10 +289,10 @@ class SnapshotReader:
         holders = self._plan.holders[rank]
         # Remote readers are spread over the copies. A node that was unreachable is tried last.
         turn = self._node % max(len(holders), 1)
-        order = sorted(
-            holders[turn:] + holders[:turn],
-            key=lambda node: (node in self._unreachable, node != self._node),
-        )
+        order = sorted(holders[turn:] + holders[:turn], key=lambda node: node != self._node)
+        if self._plan.reads_other_copies:
+            order.reverse()
+        order.sort(key=lambda node: node in self._unreachable)
         problems: dict[int, OSError] = {}
         # A copy that was corrupted only in transit gets a second try.
         for node in order * 2:

@@ -39,6 +39,7 @@ from everstep.elastic.protocol.journal.failures import (
     QuarantinedEntry,
     QuarantineOverEntry,
     RetryEntry,
+    SnapshotNotLoadedEntry,
     StalledEntry,
     StragglerEntry,
 )
@@ -294,7 +295,7 @@ def _of_recoveries(entry: JournalEntry) -> str | None:
             return f"The recovery kept {what_was_kept(entry)}"
         case PairTestStartedEntry() | PairTestEntry():
             return str(entry)
-        case RetryEntry():
+        case RetryEntry() | SnapshotNotLoadedEntry():
             return f"WARNING: {entry}"
         case BansEntry():
             used = (

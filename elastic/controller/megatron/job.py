@@ -134,9 +134,7 @@ class MegatronJob(Job):
         self.policy = policy = FailurePolicy(self, inputs.record, self._findings)
         self.errors = policy.evidence
         self._checks = RecoveryChecks(self, inputs.shape.workers)
-        self._states = MegatronStates(
-            self, saves, checkpoints, self._checks, policy.banned_features
-        )
+        self._states = MegatronStates(self, saves, checkpoints, self._checks)
         self._requests = SnapshotRequests(self)
         self._end = MegatronEnding(
             self, self._states, policy, self._requests, checkpoints, inputs.shape.workers
@@ -249,11 +247,23 @@ class MegatronJob(Job):
         if verdict.stops_ranks and self.updates.is_on_trial(checked.generation):
             self._fail_trial(verdict.reason)
             return []
+        is_of_snapshot = verdict.stops_ranks and verdict.kind is RecoveryKind.SAME_LAYOUT
+        if is_of_snapshot and self._loads_from_earlier_start:
+            # Another command may have taken it, so it says nothing about this job's snapshots.
+            error = Error(ErrorKind.EXCEPTION, verdict.reason, now, checked.member, is_in_load=True)
+            self.errors.add(error)
+            self._restart_for = self._restart_for or verdict.reason
+            return []
         if verdict.stops_ranks and self._restart_for is None:
             self._stop_for(f"the recovery {verdict.kind.phrase} did not pass its check", now)
         entries = self._checks.record(checked)
         self.policy.collect(now)
         return entries
+
+    @property
+    def _loads_from_earlier_start(self) -> bool:
+        restore = self.plan.snapshots.restore if self.plan and self.plan.snapshots else None
+        return restore is not None and restore.generation not in self.plans and not self.has_trained
 
     def _refuse_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:
         """Ban reduced TP, because a rank has found it impossible or a guest could not start."""
@@ -524,7 +534,8 @@ class MegatronJob(Job):
         if not (self._results.awaits_rerun or self._next_trial):
             self._rollbacks.take_request()
         self._rollbacks.aim()
-        if (waits := self._search.wait(now)) is not None:
+        has_failed_load = self.errors.first is not None and self.errors.first.is_in_load
+        if (waits := self._search.wait(now, has_failed_load=has_failed_load)) is not None:
             if not self._search.is_blind(now):
                 return result + waits
             self._end.begin("halted", self.saves.location_fails)
@@ -548,8 +559,6 @@ class MegatronJob(Job):
         if self.policy.is_testing:
             return result
         result += self._judge(state, now)
-        if state.snapshot is not None and self._states.why_not_loaded:
-            return result + self.plan_now(now)
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
@@ -559,7 +568,12 @@ class MegatronJob(Job):
             return result + order
         if (waits := self._retries.wait(state, now)) is not None:
             return result + waits
+        newest = state
+        state = self._instead_of(newest)
         restart, situation = self._states.restart_from(state), self.situation(now)
+        if state != newest:
+            why = f"the snapshot of iteration {newest.step + 1} does not load"
+            situation = dataclasses.replace(situation, rollback=why)
         if self.ending is None:
             situation = self._terminations.without_them(situation)
         chosen_from, plan = self._in_place.warmest(situation, restart, now)
@@ -572,6 +586,8 @@ class MegatronJob(Job):
         if isinstance(plan, Plan) and self._would_spoil_resume(plan, state):
             return result + self._end.finish(state)
         if isinstance(plan, Plan):
+            if state.step < newest.step:
+                self._rollbacks.move_aside(newest.step)
             plan = self._with_check(self._in_place.add_to_plan(plan, now), state, chosen_from, now)
             return result + self._end.store(now) + self._publish_restart(plan, now)
         if self.ending is not None:
@@ -580,6 +596,15 @@ class MegatronJob(Job):
             may_start = self._may_get_workers(now, self.limits.corroboration_seconds)
             return result if may_start else result + self.halt(plan.reason, now)
         return result + self._shortage.wait(state, plan.reason, now)
+
+    def _instead_of(self, state: State) -> State:
+        """Return the checkpoint if the policy has given up the snapshot, or else `state`."""
+        decision = self.policy.decision
+        if decision is None or not decision.sets_snapshot_aside or self.ending is not None:
+            return state
+        checkpoint = self.policy.checkpoint
+        # A rollback may have chosen a still older state since.
+        return checkpoint if checkpoint and checkpoint.step <= state.step else state
 
     def _would_spoil_resume(self, plan: Plan, state: State) -> bool:
         """Return whether the rest of a terminated job would turn its snapshot into a checkpoint.

@@ -29,6 +29,10 @@ class Retries:
         job, decision = self._job, self._policy.decision
         if decision is None or job.ending is not None:
             return None
+        if decision.sets_snapshot_aside:
+            # The next plan frees its memory, although the checkpoint may not load either.
+            is_due = self._states.is_unsaved(state) and self._states.writes.will_retry(state, now)
+            return self._states.write(state, now) if is_due else None
         # The storage may be what fails, so each attempt is preceded by only one try.
         is_due = decision.save_step >= 0 and self._written_after != max(job.plans)
         # A write that hangs holds up the job for the whole timeout, so none follows after that.

@@ -111,8 +111,12 @@ class Rollbacks:
     def abandon(self, first: int, last: int, cause: str) -> list[Effect]:
         """Rule out these steps for good, even if Megatron's tracker names one of them."""
         self.rule_out(first, cause)
-        self._abandoned = max(self._abandoned, last + 1)
+        self.move_aside(last)
         return [StepsCorruptEntry(generation=self._generation, step=first, last_step=last)]
+
+    def move_aside(self, last: int) -> None:
+        """Have the next plan move the states up to step `last` aside, after its own load."""
+        self._abandoned = max(self._abandoned, last + 1)
 
     def record_request(self, request: RollbackRequested) -> list[Effect]:
         """Queue a request from `everstep rollback`, unless it has been answered."""

@@ -59,13 +59,13 @@ class SnapshotSearch:
         # This clock stops while the store or the leader holds up the look.
         return self._is_looking and self._job.quiescence.waited(now) >= self._looked_after + seconds
 
-    def wait(self, now: float) -> list[Effect] | None:
+    def wait(self, now: float, *, has_failed_load: bool) -> list[Effect] | None:
         """Continue the search, or return None if no newer snapshot can be expected."""
-        effects = self._search(now)
+        effects = self._search(now, has_failed_load)
         self.is_waiting = effects is not None
         return effects
 
-    def _search(self, now: float) -> list[Effect] | None:
+    def _search(self, now: float, has_failed_load: bool) -> list[Effect] | None:
         job, states = self._job, self._states
         best = newest_state(states.loadable())
         step = best.step if best else states.first_step - 1
@@ -85,7 +85,9 @@ class SnapshotSearch:
             return None if best and best.holders and self.is_blind(now) else []
         if job.saves.is_on and self._looked_for != self._circumstances():
             return self._look(now)
-        if effects := self._record_checkpoint_after(step, now):
+        # A snapshot that does not load needs a checkpoint before it, which torchrun may have saved.
+        needs_any = has_failed_load and job.saves.newest is None
+        if effects := self._record_checkpoint_after(-1 if needs_any else step, now):
             return effects
         if (scattered := self._with_disk()) and scattered.step > step:
             effects = states.writes.begin(scattered, now)

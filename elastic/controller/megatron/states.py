@@ -17,7 +17,6 @@ recovery that must repeat a step (`to_check`).
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
 
 from msgspec import UNSET
 
@@ -37,7 +36,6 @@ from everstep.elastic.planning.megatron.planner import (
     newest_state,
     states_in_memory,
 )
-from everstep.elastic.protocol.bans import LOADING_SNAPSHOTS
 from everstep.elastic.protocol.journal.checkpoints import (
     NoSnapshotsEntry,
     SnapshotCostEntry,
@@ -61,10 +59,8 @@ class MegatronStates:
         saves: MegatronSaves,
         checkpoints: CheckpointConfig,
         checks: RecoveryChecks,
-        banned_features: Callable[[], Mapping[str, str]],
     ) -> None:
         self._checks = checks
-        self._banned_features = banned_features
         self._job, self._saves, self._location = job, saves, checkpoints.location
         self._rules = rules = rules_of(job.shape)
         self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds, job.plans)
@@ -88,8 +84,7 @@ class MegatronStates:
     @property
     def why_not_loaded(self) -> str:
         """The reason why no recovery may load a snapshot, or ""."""
-        bug = self._banned_features().get(LOADING_SNAPSHOTS)
-        return bug or self._checks.why_not(RecoveryKind.SAME_LAYOUT)
+        return self._checks.why_not(RecoveryKind.SAME_LAYOUT)
 
     @property
     def takes_snapshots(self) -> bool:

@@ -122,6 +122,29 @@ class RetryEntry(JournalEntry, frozen=True, kw_only=True, tag="retry"):
         return f"The job tries again in {duration(self.seconds)}: {self.reason}"
 
 
+class SnapshotNotLoadedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_not_loaded"):
+    """The ranks keep failing to load a snapshot, so the job goes back to its checkpoint."""
+
+    generation: int
+    """The generation number of the last plan that tried."""
+    step: int
+    """The step after which the snapshot was taken."""
+    resume_step: int
+    """The first step after the checkpoint."""
+    reason: str
+    """The error, and how often it came."""
+
+    def __str__(self) -> str:
+        lost = self.step + 1 - self.resume_step
+        text = f"The job goes back to its checkpoint of iteration {self.resume_step}"
+        if lost <= 0:
+            return f"{text}, which loses nothing, because {self.reason}"
+        return (
+            f"{text} and repeats {counted(lost, 'iteration')}, because {self.reason}. Once that "
+            "checkpoint has loaded, the snapshot moves to everstep/skipped in --save."
+        )
+
+
 class PairTestStartedEntry(JournalEntry, frozen=True, kw_only=True, tag="pair_test_started"):
     """The nodes test their network, after repeated failures or before a banned node returns."""
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import EntryId, JournalEntry
+from everstep.elastic.protocol.journal.failures import SnapshotNotLoadedEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry, TakenBackEntry
 
@@ -35,7 +36,8 @@ class Journaled:
             dict
         )
         self._untrained: list[TakenBackEntry] | None = None
-        """The rollbacks since a restart, or None once the job has trained."""
+        """The rollbacks since a restart or an unloadable snapshot, or None once the job trains."""
+        self._has_failed_load = False
         for entry in entries:
             self.add(entry)
 
@@ -57,6 +59,10 @@ class Journaled:
             case RestartEntry(loop="megatron"):
                 self.forget_failed_start()
                 self._untrained = []
+                self._has_failed_load = False
+            case SnapshotNotLoadedEntry():
+                self._untrained = self._untrained or []
+                self._has_failed_load = True
             case TakenBackEntry() if self._untrained is not None:
                 self._untrained.append(entry)
             case ResumedEntry() | CheckpointEntry():
@@ -66,9 +72,11 @@ class Journaled:
         """Forget that the latest start went back to its first step, if it never trained from there.
 
         A start that loads successfully moves newer states aside, so any that are left still count.
+        The same goes for a job that went back because its snapshot did not load.
         """
         if rollbacks := self._untrained:
-            self.forget(entry for entry in rollbacks if entry.step == rollbacks[0].step)
+            first = rollbacks[0].step
+            self.forget(it for it in rollbacks if it.step == first or self._has_failed_load)
 
     def forget(self, entries: Iterable[JournalEntry]) -> None:
         """Remove journal entries from the index, so that they can be written again."""

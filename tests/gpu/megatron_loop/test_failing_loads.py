@@ -3,6 +3,7 @@
 import errno
 import os
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER, iterations, la
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.megatron_loop.bridge_jobs import run_recipe
-from tests.gpu.megatron_loop.jobs import run_job
+from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
 FLAGS = (SMALL, TUNED, LOCAL_LAYERS, "--train-iters 9 --save saved --load saved --save-interval 2")
@@ -31,6 +32,18 @@ def fail_reads(rank, iteration, *, once):
     sys.addaudithook(audit)
 
 
+def hang_in_snapshot_loads():
+    """A patch: rank 1 never joins the broadcasts that share a snapshot among the replicas."""
+    from everstep.trainer.megatron_loop.adapter.snapshots import optimizer_state
+
+    def broadcast(*args, plain=optimizer_state.broadcast):
+        if os.environ["RANK"] == "1":
+            threading.Event().wait()
+        plain(*args)
+
+    optimizer_state.broadcast = broadcast
+
+
 def losses(job):
     return [line["loss"] for line in job.run.steps]
 
@@ -46,6 +59,22 @@ def test_a_damaged_checkpoint_is_moved_aside_and_an_unreadable_one_is_retried(tm
     assert "cannot read the checkpoint" in job.run.output and SKIPPED in job.run.output
     assert losses(job) == before[:5]
     assert (iterations(saved / SKIPPED), latest_iteration(saved)) == ([6], 5)
+
+
+@pytest.mark.chaos
+def test_a_snapshot_whose_load_hangs_is_set_aside(stock, tmp_path):
+    flags = SMALL, LOCAL_LAYERS, "--num-layers 1 --eval-iters 0 --train-iters 9"
+    job = run_job(
+        tmp_path,
+        *flags,
+        "--save saved --load saved --save-interval 5",
+        faults=[kill(8, "backward", heal_at_step=0)],
+        patches=[hang_in_snapshot_loads],
+        settings=["parallel.min_replicas=2", "health.progress_initial_seconds=45"],
+    )
+    check_same_bits(job, stock(*flags, ranks=2))
+    assert "goes back to its checkpoint of iteration 5 and repeats" in job.run.output
+    assert any((tmp_path / "saved" / SKIPPED).glob("snapshot-*/*.share"))
 
 
 @pytest.mark.chaos

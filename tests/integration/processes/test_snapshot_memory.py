@@ -165,6 +165,21 @@ def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> N
     assert nodes.reader(0).index(0) == index
 
 
+def test_a_plan_can_have_the_other_copy_read_first(nodes: Nodes) -> None:
+    take(nodes.writer(), 0)
+    nodes.damage(1)
+    plan = SnapshotPlan(
+        servers=nodes.addresses,
+        buddies={},
+        restore=FIRST,
+        holders=((0, 1),),
+        reads_other_copies=True,
+    )
+    with closing(SnapshotReader(plan, 0, TOKEN)) as reader:
+        assert whole(reader) == state(0)
+    assert nodes.notice() == SnapshotDamaged(1, FIRST, 0)
+
+
 def test_ranges_may_overlap_cross_blocks_and_come_in_any_order(nodes: Nodes) -> None:
     take(nodes.writer(), 0)
     reader, expected, draw = nodes.reader(1), state(0), random.Random(0)

@@ -21,10 +21,11 @@ from everstep.elastic.controller.errors import (
 )
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
-from everstep.elastic.controller.megatron.policy.history import FEW_STEPS
+from everstep.elastic.controller.megatron.policy.history import FEW_STEPS, OUTAGES
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import Attempt, Error, ErrorKind
+from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.messages import (
@@ -33,6 +34,7 @@ from everstep.elastic.protocol.messages import (
     ConnectionLost,
     Failed,
     GuestsRefused,
+    RecoveryPhase,
     ScriptRaised,
     SnapshotInterval,
 )
@@ -53,6 +55,12 @@ _PRECEDENCE: Final = (
 )
 """The errors of each row can cause those of the later rows on other ranks."""
 _ROW: Final = {kind: row for row, kinds in enumerate(_PRECEDENCE) for kind in kinds}
+_OF_LOADS: Final = (
+    *OF_SOFTWARE,
+    *(ErrorKind.EXCEPTION, ErrorKind.CRASH),
+    *(ErrorKind.HANG, ErrorKind.MISMATCH, ErrorKind.CONNECTION),
+)
+"""The errors that the contents of a snapshot can cause."""
 
 
 def outage_in(cause: ErrorCause, *, has_run: bool) -> ErrorKind | None:
@@ -111,6 +119,29 @@ class Evidence:
         self._devices[error.kind].update(error.devices)
         if self.first is None or _order(error) < _order(self.first):
             self.first = error
+            if self._is_in_load(error):
+                # Code that trips over an unfit snapshot may work well with the next one.
+                self.first = replace(error, is_in_load=True, bug_in=None)
+
+    def _is_in_load(self, error: Error) -> bool:
+        """Return whether the ranks' progress shows that loading a snapshot has led to `error`."""
+        job = self._job
+        plan = job.plan
+        if plan is None or plan.snapshots is None or plan.snapshots.restore is None:
+            return False
+        if job.has_trained or error.kind not in _OF_LOADS or error.member in plan.guest_members:
+            return False
+        if error.bug_in not in (None, Subject.SNAPSHOTS):
+            return False
+        if error.is_bug and Subject.SNAPSHOTS in plan.snapshots.without:
+            # These ranks take no snapshots, so it is in what they restore before the first step.
+            return True
+        building = job.adoption.awaited_in(RecoveryPhase.REBUILD)
+        unloaded = job.adoption.awaited_in(RecoveryPhase.RESHARD)
+        if error.member is not None and error.kind not in OUTAGES:
+            return error.member in unloaded and error.member not in building
+        # A rank also waits in its load for one that is stuck in building the model.
+        return building <= plan.guest_members and not unloaded <= plan.guest_members
 
     def error(self) -> Error | None:
         """Return the first real error, with all GPUs that had its kind."""

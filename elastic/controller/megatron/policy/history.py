@@ -59,6 +59,10 @@ class Circumstances:
     """The nodes of that plan which the test has named."""
     loads_snapshot: bool
     """Whether that plan began from a snapshot."""
+    loads_own_snapshot: bool
+    """Whether that snapshot was taken since the job's start, and so by the same command."""
+    errors_without_outage: Collection[ErrorKind]
+    """The `OUTAGES` that neither storage nor the network can have caused in that load."""
     has_checkpoint: bool
     bug_after: int | None
     """The last committed step at the previous error of everstep's own code, if any."""
@@ -134,6 +138,14 @@ class History:
             return self.alike
         errors = [attempt for attempt in self.stuck if attempt.error.kind not in LOSSES]
         return errors if self.alike and len(errors) >= 3 else []
+
+    @cached_property
+    def failed_loads(self) -> list[Attempt]:
+        """The last attempts that all failed to load their snapshot, apart from kills in between."""
+        if not self.latest.error.is_in_load:
+            return []
+        errors = (it for it in reversed(self.stuck) if it.error.kind not in LOSSES)
+        return list(takewhile(lambda it: it.error.is_in_load, errors))[::-1]
 
     @property
     def may_be_network(self) -> bool:
@@ -227,6 +239,9 @@ class History:
             return text
         if not self.job.sees_steps:
             return f"the command failed {times} times in a row soon after its start, with {text}"
+        if attempts == self.failed_loads:
+            snapshot = f"the snapshot of iteration {self.latest.committed + 1}"
+            return f"{times} attempts to load {snapshot} failed with: {text}"
         first, *_, step = sorted(attempt.step for attempt in attempts)
         if attempts != self.alike:
             return f"{times} attempts committed no iteration, and the last ended with: {text}"

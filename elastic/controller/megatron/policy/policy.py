@@ -21,6 +21,7 @@ from everstep.elastic.controller.megatron.policy.evidence import Evidence
 from everstep.elastic.controller.megatron.policy.history import (
     LOSSES,
     OF_KEPT_PROCESSES,
+    OUTAGES,
     Circumstances,
     History,
 )
@@ -28,6 +29,7 @@ from everstep.elastic.controller.megatron.policy.pair_tests import PairTests
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare, throughput_without
 from everstep.elastic.controller.megatron.policy.table import DAY, Bans, decide, is_cleared
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.planner import State
 from everstep.elastic.protocol.attempts import (
     Attempt,
     Decision,
@@ -38,7 +40,12 @@ from everstep.elastic.protocol.attempts import (
     Transient,
 )
 from everstep.elastic.protocol.bans import Ban, Source, Subject
-from everstep.elastic.protocol.journal.failures import AttemptFailedEntry, BansEntry, RetryEntry
+from everstep.elastic.protocol.journal.failures import (
+    AttemptFailedEntry,
+    BansEntry,
+    RetryEntry,
+    SnapshotNotLoadedEntry,
+)
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
@@ -152,7 +159,7 @@ class FailurePolicy:
             attempt = self._attempt(error, committed)
             earlier = () if is_unrelated else self.record.attempts
             decision = self._judge([*earlier, attempt], now)
-            entries += _entries(attempt, decision, now)
+            entries += _entries(attempt, decision, self.checkpoint, now)
         if is_unrelated:
             self._change(attempts=())
         self._change(generation=plan.generation, error=self.evidence.first, decision=decision)
@@ -184,11 +191,17 @@ class FailurePolicy:
         bans = sorted(self.record.bans, key=lambda ban: not failed.isdisjoint(ban.devices))
         self._change(bans=tuple(bans))
         decision = decide(attempts, self._bans, now, self._circumstances(now))
-        if self._job.ending is not None and decision.response in (Response.PAUSE, Response.HALT):
+        is_stuck = decision.response in (Response.PAUSE, Response.HALT)
+        if self._job.ending is not None and (is_stuck or decision.sets_snapshot_aside):
             decision = Decision()
         attempts = history.worth_keeping()
         if decision.response in (Response.REVERT_UPDATE, Response.REVERT_SIZE):
             attempts = tuple(it for it in attempts if not (it.tried_update or it.tried_size))
+        if decision.sets_snapshot_aside:
+            # The snapshot explains these failures, so their other suspects are cleared.
+            loads = {attempt.generation for attempt in history.failed_loads}
+            attempts = tuple(it for it in attempts if it.generation not in loads)
+            self._forgive(set(Subject), loads)
         self._change(attempts=attempts)
         if history.latest.error.is_bug and not history.latest.tried_size:
             # A bug of ours must not use up the restarts that the script's errors would get.
@@ -231,7 +244,8 @@ class FailurePolicy:
 
     def _circumstances(self, now: float) -> Circumstances:
         job, rules = self._job, rules_of(self._job.shape)
-        assert job.plan is not None
+        assert job.plan is not None and job.plan.snapshots is not None
+        restore = job.plan.snapshots.restore
         verdict = self._verdict
         is_new_run = rules.is_new_run and not rules.only_restarts
         return Circumstances(
@@ -249,10 +263,23 @@ class FailurePolicy:
             network=self.record.network,
             is_network_down=verdict.outcome is Outcome.OUTAGE,
             bad_nodes=network.nodes_of(job.plan).intersection(verdict.bad_nodes),
-            loads_snapshot=bool(job.plan.snapshots and job.plan.snapshots.restore),
-            has_checkpoint=job.saves.newest is not None,
+            loads_snapshot=restore is not None,
+            loads_own_snapshot=restore is not None and restore.generation in job.plans,
+            errors_without_outage=_errors_without_outage(job.plan, verdict),
+            has_checkpoint=self.checkpoint is not None,
             bug_after=self.record.bug_after,
         )
+
+    @property
+    def checkpoint(self) -> State | None:
+        """The state to go back to if no snapshot loads, which is never the initial weights."""
+        newest = self._job.saves.newest
+        if newest is not None:
+            return State(newest.step, checkpoint=newest)
+        rules = rules_of(self._job.shape)
+        is_by_flags = rules.saved is None and rules.snapshot_on_disk is None
+        has_loaded = is_by_flags and rules.first_step and self._job.saves.is_on
+        return State(rules.first_step - 1) if has_loaded else None
 
     def can_spare(self, devices: Set[DeviceId], now: float) -> bool:
         """Return whether the job can train without these GPUs."""
@@ -376,13 +403,18 @@ class FailurePolicy:
         return next((ban for ban in reversed(self.record.bans) if ban.subject is subject), None)
 
     def banned_features(self) -> dict[str, str]:
-        """Return the features that are banned for bugs, with the reasons."""
+        """Return the features that the ranks must not use, with the reasons."""
         return {ban.feature: ban.explanation for ban in self.record.bans if ban.feature}
 
     def hand_to(self, plan: Plan) -> Plan:
-        """Tell the ranks of `plan` which features they must not use."""
+        """Tell the ranks of `plan` which features they must not use, and which copies to read."""
         assert plan.snapshots is not None
-        return replace(plan, snapshots=replace(plan.snapshots, without=self.banned_features()))
+        error = self.evidence.first
+        before = self._job.plan.snapshots if self._job.plan else None
+        switches = bool(error and error.is_in_load and before and not before.reads_other_copies)
+        without = self.banned_features()
+        snapshots = replace(plan.snapshots, without=without, reads_other_copies=switches)
+        return replace(plan, snapshots=snapshots)
 
     def ban(self, ban: Ban) -> None:
         """Put a ban into force, in place of those that it covers."""
@@ -447,7 +479,21 @@ class FailurePolicy:
                 yield replace(ban, devices=tuple(names), until=until)
 
 
-def _entries(attempt: Attempt, decision: Decision, now: float) -> Iterator[Effect]:
+def _errors_without_outage(plan: Plan, verdict: Verdict) -> tuple[ErrorKind, ...]:
+    """Return the `OUTAGES` that cannot be outages, if they come while `plan` loads its snapshot."""
+    assert plan.snapshots is not None
+    if not plan.snapshots.holders:
+        # No test covers the storage.
+        return ()
+    if len(plan.snapshots.servers) == 1:
+        return OUTAGES
+    # Nor does one cover the connections to the agents, but these time out rather than hang.
+    return (ErrorKind.HANG,) if network.nodes_of(plan).issubset(verdict.passed) else ()
+
+
+def _entries(
+    attempt: Attempt, decision: Decision, checkpoint: State | None, now: float
+) -> Iterator[Effect]:
     """Yield the journal's account of a failed plan. A kill has its `failure` entry instead."""
     error, generation, ban = attempt.error, attempt.generation, decision.ban
     if error.kind not in LOSSES and not attempt.tried_update:
@@ -465,7 +511,14 @@ def _entries(attempt: Attempt, decision: Decision, now: float) -> Iterator[Effec
             had_guests=attempt.had_guests,
             microbatch_group=attempt.microbatch_group,
         )
-    if ban is not None and ban.subject is Subject.REDUCED_TP:
+    if decision.sets_snapshot_aside and checkpoint is not None:
+        yield SnapshotNotLoadedEntry(
+            generation=generation,
+            step=attempt.committed,
+            resume_step=checkpoint.step + 1,
+            reason=decision.reason,
+        )
+    elif ban is not None and ban.subject is Subject.REDUCED_TP:
         yield GuestsRefusedEntry(generation=generation, member=None, reason=ban.reason)
     elif decision.response in (Response.BAN, Response.PAUSE):
         yield RetryEntry(

@@ -29,7 +29,7 @@ from everstep.elastic.controller.megatron.policy.plain_command import REPORT_BUG
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
-from everstep.elastic.protocol.bans import LOADING_SNAPSHOTS, Ban, Source, Subject
+from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
 
@@ -39,6 +39,7 @@ GROWTH: Final = 4
 MOST_RECOVERIES: Final = 64
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
 SIZE_ATTEMPTS, SAVE_ATTEMPTS = 2, 3
+LOAD_ATTEMPTS: Final = 3
 TRIAL_GAPS: Final = 4
 """The length of a trial without some nodes, as a multiple of the time between the failures."""
 FRESH_LOOK: Final = 4
@@ -200,17 +201,15 @@ def _ways_around_bug(case: Case) -> Iterator[str | None]:
     latest = case.latest
     feature = latest.error.bug_in
     is_in_recovery = case.job.loads_snapshot and latest.step <= (latest.first_step or 0)
-    is_in_load = feature == Subject.SNAPSHOTS and is_in_recovery
-    if not is_in_load:
+    may_be_layout = feature == Subject.SNAPSHOTS and is_in_recovery
+    if not may_be_layout:
         yield feature
     if latest.had_guests:
         yield Subject.REDUCED_TP.value
     if latest.missing_gpus:
         yield Subject.FEWER_REPLICAS.value
-    if is_in_load:
+    if may_be_layout:
         yield feature
-    if is_in_load and case.job.has_checkpoint:
-        yield LOADING_SNAPSHOTS
 
 
 def _leave_bad_nodes(case: Case) -> Decision | None:
@@ -301,6 +300,43 @@ def _ban_gpus(case: Case) -> Decision | None:
     is_of_mounts = case.latest.error.kind is ErrorKind.STORAGE
     remedy = "check the mounts there" if is_of_mounts else "run `everstep health check` there"
     return _banning(replace(ban, remedy=remedy))
+
+
+def _set_snapshot_aside(case: Case) -> Decision | None:
+    loads = case.failed_loads
+    if not loads or _may_load_later(case):
+        return None
+    is_same_twice = len(loads) >= 2 and loads[-2:] == case.alike[-2:]
+    if len(loads) < LOAD_ATTEMPTS and (case.latest.error.kind in OUTAGES or not is_same_twice):
+        return Decision() if case.is_hopeless else None
+    reason = case.describe(loads)
+    if not case.job.has_checkpoint:
+        remedy = (
+            "the run has no checkpoint to go back to, so fix that error, or resume with the "
+            "command and the code that took the snapshot"
+        )
+        return _use_restarts(case) or Decision(Response.HALT, f"{reason}; {remedy}")
+    if not case.job.loads_own_snapshot:
+        return Decision(reason=reason, sets_snapshot_aside=True)
+    # Its next snapshots would fare no better, and a stop would write one instead of a checkpoint.
+    ban = replace(
+        case.new_ban(Subject.SNAPSHOTS, reason),
+        remedy="fix that error, or shorten --save-interval",
+        until=case.now + DAY,
+        feature=Subject.SNAPSHOTS.value,
+    )
+    return replace(_banning(ban), sets_snapshot_aside=True)
+
+
+def _may_load_later(case: Case) -> bool:
+    """Return whether the snapshot may load after an outage, on other nodes or with all GPUs."""
+    kind = case.latest.error.kind
+    if case.is_explained or _await_other_gpus(case):
+        return True
+    if kind in OUTAGES:
+        return case.awaits_end_of_outage and kind not in case.job.errors_without_outage
+    is_shrunken = all(attempt.missing_gpus for attempt in case.failed_loads)
+    return case.awaits_end_of_outage or (is_shrunken and not case.is_hopeless)
 
 
 def _try_without_nodes(case: Case) -> Decision | None:
@@ -466,6 +502,14 @@ TABLE: Final = (
         "without them. Once is enough if their last ban ended less than a day ago.",
         "Ban them. After a storage error, ban their whole nodes.",
         _ban_gpus,
+    ),
+    Row(
+        "The ranks failed to [load a snapshot](recovery.md#a-snapshot-does-not-load) "
+        f"{LOAD_ATTEMPTS} times, or twice with the same exception or crash, and no outage "
+        "explains it.",
+        "Set it aside, and load the newest checkpoint. Without one, halt after `--max-restarts` "
+        "restarts.",
+        _set_snapshot_aside,
     ),
     Row(
         "Hangs or lost connections keep coming back, and the pair test passes or cannot run.",

@@ -260,6 +260,12 @@ class TrainingState:
                 f"The snapshot has {values['shapes']} at this rank, but the script's model has "
                 f"{self._shapes}. The script must build the same model and optimizer as before."
             )
+        if bool(values["loss scalers"]) != bool(self._scalers):
+            who = "script" if self._scalers else "snapshot"
+            raise SnapshotMismatch(
+                f"Only the {who} has a dynamic loss scale. Unlike a checkpoint, a snapshot cannot "
+                "follow a change of --fp16 or --loss-scale."
+            )
         self._load_groups(values["groups"])
         for groups, steps in zip(self._inner_groups, values["offloaded steps"], strict=True):
             for group in groups if steps else ():

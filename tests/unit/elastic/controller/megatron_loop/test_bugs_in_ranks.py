@@ -84,7 +84,8 @@ def test_a_bug_in_taking_snapshots_keeps_the_last_one_until_loading_fails_too(tr
     bug(stage, "snapshots", times=2)
     assert stage.plan.snapshots.restore.step == 4 and level(stage) == "restarts"
     assert BUG in stage.plan.snapshots.without["snapshots"]
-    bug(stage, "snapshots")
+    bug(stage, "snapshots", times=2)
+    stage.write_snapshot()
     assert stage.plan.snapshots.restore is None and stage.plan.checkpoint.step == 2
 
 
@@ -192,6 +193,7 @@ def test_a_script_whose_flags_the_hooks_have_corrected_keeps_them_and_halts(trai
 
 def test_a_snapshot_that_cannot_be_loaded_is_kept_if_the_run_has_no_checkpoint(training):
     stage = training()
-    bug(stage, "snapshots", times=4)
+    bug(stage, "snapshots", times=5)
     stage.write_snapshot()
-    check_halt(stage, "iteration 5 has no checkpoint")
+    assert BUG in stage.finish.reason and "no checkpoint to go back to" in stage.finish.reason
+    assert stage.entries("snapshot_written")[-1]["step"] == 4
