@@ -10,6 +10,7 @@ The file also lets the processes of one job check that they see the same directo
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,6 +26,8 @@ STALE = 4
 """The number of times that a job may fail to refresh its lock on the checkpoint directory before
 another job may take the directory over."""
 CLAIMS, HOLDS = "claims", "holds"
+_CONTENT = re.compile(rf"({CLAIMS}|{HOLDS}) [0-9a-f]{{32}} |\Z")
+"""How an owner file begins, unlike a user's file with that suffix. It is empty during a rewrite."""
 
 
 class FolderTaken(ValueError):
@@ -155,9 +158,10 @@ def _owner_files(folder: str) -> dict[str, str] | None:
         files, root = open_location(folder)
         for path in files.ls(root, detail=False) if files.exists(root) else ():
             if (name := path.rpartition("/")[2]).endswith(SUFFIX):
-                with suppress(FileNotFoundError):
+                with suppress(FileNotFoundError, IsADirectoryError):
                     text = read_file(join(folder, name)).decode(errors="replace")
-                    found[name.removesuffix(SUFFIX)] = text
+                    if _CONTENT.match(text):
+                        found[name.removesuffix(SUFFIX)] = text
     except Exception:
         return None
     return found

@@ -229,21 +229,15 @@ def remove_named(run_dir: Path, names: Iterable[str], files: Files = RUN) -> Non
 
 DEMO_MARK: Final = ".everstep-demo"
 DEMO_CHECKPOINTS: Final[Files] = {
-    r"checkpoints/(iter_\d{7}|step-\d+-g\d+)/"
-    r"(.+\.distcp|\.metadata|common\.pt|(metadata|manifest|s\d+-r\d+-t\d+)\.json)"
-    r"(\.partial|\.tmp)?": _by_name,
-    r"checkpoints/(latest_checkpointed_iteration\.txt|run\.owner)": _by_name,
-    r"checkpoints/everstep/.+": _by_name,
-    r"checkpoints/everstep/snapshot-.+/.+": _by_name,
+    r"checkpoints/(iter_\d{7}|step-\d+-g\d+|everstep)/.+/.+": _by_name,
+    r"checkpoints/(iter_\d{7}|step-\d+-g\d+|everstep)/.+": _by_name,
+    r"checkpoints/(latest_checkpointed_iteration\.txt|latest_train_state\.pt)": _by_name,
 }
 
 
 def check_demo(run_dir: Path) -> None:
     """Raise ForeignFile if `run_dir` has a run or checkpoints, unless they are the demo's."""
-    # Up to 0.7, a demo left no mark, but always a run with this name beside the other.
-    reference = run_dir.with_name("demo-reference")
-    is_earlier = is_ours(reference, "journal.jsonl") and not (reference / DEMO_MARK).exists()
-    if (run_dir / DEMO_MARK).exists() or (is_earlier and _job_in(run_dir) == _job_in(reference)):
+    if (run_dir / DEMO_MARK).exists() or _is_unmarked_demo(run_dir):
         return
     if (run_dir / "journal.jsonl").exists() or any(run_dir.glob("checkpoints/*")):
         raise ForeignFile(
@@ -251,11 +245,14 @@ def check_demo(run_dir: Path) -> None:
         )
 
 
-def _job_in(run_dir: Path) -> bytes:
-    """Return the first line of a run's settings, which names the job."""
-    with suppress(FileNotFoundError):
-        return (run_dir / "config.yaml").read_bytes().partition(b"\n")[0]
-    return b""
+def _is_unmarked_demo(run_dir: Path) -> bool:
+    """Return whether this is the demo of a release up to 0.7, on either loop."""
+    if not is_ours(run_dir, "config.yaml"):
+        return False
+    config = (run_dir / "config.yaml").read_bytes()
+    has_reference = is_ours(run_dir.with_name("demo-reference"), "journal.jsonl")
+    is_demo_job = config.startswith(b"job: demo\n") or b"megatron-demo/pretrain.py" in config
+    return has_reference and is_demo_job and _SIGNATURE not in config
 
 
 # Other commands.
@@ -266,9 +263,21 @@ DATA_PARTS: Final[Files] = {
     r"\d{6}\.json": _has(rb'^\{"made_of":'),
 }
 """The work of an unfinished `everstep data build`, in PREFIX.parts."""
+DATA_SUMS: Final[Files] = {r".+\.sums": _has(rb"^.{0,31}[^ -~\s]")}
+"""A data set's checksums, which are binary, unlike those of sha256sum."""
 REPORT: Final = _has(rb"^<!doctype html>.*<style>\s*:root \{ color-scheme: light dark; --ink:")
 DRAWING: Final = _has(rb'^<svg [^>]* role="img">.*<rect class="canvas"')
 GPU_CHECK: Final = _has(rb'^\{.*\n  "holds": ')
+
+
+def check_verification(folder: Path) -> None:
+    """Raise ForeignFile if `folder` has any of the names that `everstep verify` writes."""
+    written = r"dry-run|torchrun-[12]|kill|in-place|reduced-tp|faults-\d+\.yaml|verify\.json"
+    if taken := sorted(path.name for path in folder.glob("*") if re.fullmatch(written, path.name)):
+        raise ForeignFile(
+            f"{folder} already has {', '.join(taken)}. Give a new --run-dir, such as "
+            f"{folder / 'verify'}."
+        )
 
 
 def check_output(path: Path, is_earlier_output: Test) -> None:

@@ -234,12 +234,13 @@ def report(
 
     The report is a single file that needs no network. The job may still be running.
     """
+    from everstep.elastic.run_files.ownership import REPORT, check_output
     from everstep.trainer.views.report import report as page
 
-    is_new = not output.exists()
+    is_new = not (output.exists() or output.is_symlink())
     try:
         # Reading may take long, so check first that the file can be written.
-        output.open("a").close()
+        check_output(output, REPORT)
         with _reading(run_dir):
             content = page(run_dir, compare)
         output.write_text(content, encoding="utf-8")

@@ -66,6 +66,7 @@ def plan(
     """
     from everstep.elastic.planning.own_loop.forecast import Plans, failed_coordinates, forecast
     from everstep.elastic.protocol.plan import NoPlan
+    from everstep.elastic.run_files.ownership import DRAWING, ForeignFile, check_output
     from everstep.trainer.launch.written_job import Use
     from everstep.trainer.model.job_shape import cluster_devices, element_bytes, job_shape
     from everstep.trainer.model.own_loop.metadata import model_metadata
@@ -109,7 +110,10 @@ def plan(
     element = element_bytes(loaded)
     if svg is not None:
         try:
+            check_output(svg, DRAWING)
             svg.write_text(draw(loaded.job, expected, element), encoding="utf-8")
+        except ForeignFile as error:
+            refuse(f"--svg: {error}")
         except OSError as error:
             refuse(f"--svg {svg}: The file cannot be written ({error}). Choose another path.")
     helps = what_would_help(

@@ -19,6 +19,7 @@ import psutil
 from everstep.elastic.linux.system_calls import adopt_orphans, as_child
 from everstep.elastic.protocol.journal.recovery import WaitingForDevicesEntry
 from everstep.elastic.run_files.lines import read_journal
+from everstep.elastic.run_files.ownership import check_verification
 from everstep.trainer.verify import records
 from everstep.trainer.verify.orders import VARIABLE, Orders
 
@@ -31,12 +32,17 @@ _LOG_LINES: Final = 20
 
 
 class Node:
-    """One of the hosts that run ``everstep verify``, which meet in `folder`. Raises ValueError."""
+    """One of the hosts that run ``everstep verify``, which meet in `folder`.
+
+    Raises ValueError or OSError.
+    """
 
     def __init__(self, folder: Path, number: int, nodes: int) -> None:
         self.folder, self.number, self._nodes = folder.resolve(), number, nodes
         if (self.folder / "nodes" / f"start-{number}").exists():
             raise ValueError(f"{folder} holds an earlier verification. Give a new --run-dir.")
+        # No node writes any of these files until all have met.
+        check_verification(folder)
         (self.folder / "nodes").mkdir(parents=True, exist_ok=True)
         # torchrun gives each rank its own session, so ranks can outlive it.
         adopt_orphans()

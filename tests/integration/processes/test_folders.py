@@ -114,3 +114,19 @@ def test_two_controllers_take_over_the_folder_of_a_killed_job(tmp_path) -> None:
     # While the second one waits, the first one is done.
     ours.claim(lambda _: ours.claim(print))
     assert [each.name for each in tmp_path.iterdir()] == ["ours.owner"]
+
+
+def test_users_file_is_not_taken_for_a_dead_owners(tmp_path):
+    (tmp_path / "project.owner").write_text("alice")
+    Owner(str(tmp_path), "run", "a job").claim(pytest.fail)
+    assert (tmp_path / "project.owner").read_text() == "alice"
+
+
+def test_users_link_in_place_of_a_renamed_run_stays(tmp_path):
+    run = tmp_path / "run"
+    journal = LineFile(run / "journal.jsonl", FollowedDir(run).open_file)
+    journal.append(b"{}\n")
+    run.rename(tmp_path / "renamed")
+    run.symlink_to(tmp_path)
+    journal.append(b"{}\n")
+    assert run.readlink() == tmp_path

@@ -18,7 +18,7 @@ import signal
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +26,7 @@ import msgspec
 import numpy as np
 
 from everstep.elastic.linux.system_calls import end_with
+from everstep.elastic.run_files.ownership import DATA_PARTS, DATA_SUMS, foreign, remove
 from everstep.trainer.data.builder.chat import read_template
 from everstep.trainer.data.builder.messages import MESSAGES
 from everstep.trainer.data.builder.part import (
@@ -106,10 +107,15 @@ def build_set(
     joining = folder / JOINING
     is_ours = joining.exists() and joining.read_text() == whole
     # Checksums without the other files are of no use, and may be replaced.
-    kept = (file for file in _files(prefix) if file.suffix != ".sums")
-    if not is_ours and (there := next(filter(Path.exists, kept), None)):
+    kept = (file for file in _files(prefix) if foreign(file.parent, [file.name], DATA_SUMS))
+    if not is_ours and (there := next(kept, None)):
         raise DataError(f"{there} already exists. Remove it, or choose another --out.")
     with _locked(folder):
+        if others := foreign(folder, sorted(path.name for path in folder.iterdir()), DATA_PARTS):
+            raise DataError(
+                f"The build needs {folder} for its work, but has not made {others[0]} in it. "
+                "Choose another --out."
+            )
         records = _build(parts, rules, folder, made_of, workers, advanced)
         record = SetRecord(
             tokenizer=name,
@@ -139,7 +145,9 @@ def build_set(
             raise DataError("The input files contain no text.")
         joining.write_text(whole)
         _join(prefix, folder, len(parts), record)
-        shutil.rmtree(folder)
+        remove(folder, DATA_PARTS)
+        with suppress(OSError):
+            folder.rmdir()
     return built
 
 

@@ -7,7 +7,6 @@ microbatches compare them with their own. `numerics.culprit` draws the conclusio
 
 from __future__ import annotations
 
-import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
@@ -19,6 +18,7 @@ import msgspec
 from everstep.elastic.planning.megatron.verdicts import TOLERANCES
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.run_files.ownership import CHECKSUMS, remove
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks, repeatability
 from everstep.trainer.megatron_loop.adapter.reruns.passes import Recorder, RepeatedRuns
@@ -197,7 +197,7 @@ class Culprits:
 
     def _clear(self) -> None:
         if self._assignment.rank == 0:
-            self._try_storage(partial(shutil.rmtree, self._root))
+            self._try_storage(partial(remove, self._assignment.logs, CHECKSUMS))
 
     def _try_storage(self, work: Callable[[], T]) -> T | None:
         """Return None if `work` fails or stalls. `confirm` then reports missing checksums."""

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from everstep.elastic.run_files.ownership import GPU_CHECK, ForeignFile, check_output
 from everstep.trainer.emulator.environment import emulated_gpus
 from everstep.trainer.emulator.install import install
 from everstep.trainer.launch import preflight
@@ -84,10 +85,9 @@ def _run(only: Sequence[str], results: Results, deadline: float) -> None:
 
 def _check_writable(output: Path) -> None:
     try:
-        is_new = not output.exists()
-        output.open("a").close()
-        if is_new:
-            output.unlink()
+        check_output(output, GPU_CHECK)
+    except ForeignFile as error:
+        raise CheckRefused(str(error)) from None
     except OSError as error:
         raise CheckRefused(
             f"{output} cannot be written: {error.strerror}. Choose another --output."

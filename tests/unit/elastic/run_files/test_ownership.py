@@ -148,6 +148,7 @@ def test_node_is_not_refused_while_another_writes_the_first_files(tmp_path):
 
 def test_demo_refuses_a_users_run_of_the_same_name(tmp_path):
     run = shutil.copytree(FROZEN, tmp_path / "demo")
+    shutil.copytree(FROZEN, tmp_path / "demo-reference")
     with pytest.raises(ForeignFile, match="another --runs"):
         clear_for_demo(run)
     assert contents(run) == contents(FROZEN)
@@ -156,9 +157,11 @@ def test_demo_refuses_a_users_run_of_the_same_name(tmp_path):
 def test_demo_replaces_an_earlier_releases_demo_and_its_own(tmp_path):
     runs = tmp_path / "demo", tmp_path / "demo-reference"
     mine = {"checkpoints/notes.txt", "logs/mine.log"}
-    for _ in range(2):
+    for job in "demo", "with-a-job-file":
         for run in runs:
             plant(shutil.copytree(FROZEN, run, dirs_exist_ok=True), *mine)
+            config = run / "config.yaml"
+            config.write_text(config.read_text().replace("released-frozen", job))
         for run in runs:
             clear_for_demo(run)
             assert contents(run).keys() == mine | {ownership.DEMO_MARK}

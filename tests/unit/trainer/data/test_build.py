@@ -234,3 +234,19 @@ def test_a_build_ends_with_megatrons_flags(tmp_path: Path, tokenizer: str, flags
     command = ["data", "build", f"{tmp_path}/some.txt", f"--out={out}", "--workers=1"]
     built = CliRunner().invoke(app, [*command, "--tokenizer", tokenizer.format(tmp_path)])
     assert built.output.endswith(f"--data-path '{out}' --tokenizer-type {flags.format(tmp_path)}\n")
+
+
+@pytest.mark.parametrize("name", ["set.parts/0.jsonl", "set.parts/000000.json", "set.sums"])
+def test_users_file_under_a_name_of_the_build_is_refused(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(DataError, match="another --out"):
+        data_set.build_set(texts(tmp_path), tmp_path / "set", RULES, 1)
+    assert (tmp_path / name).read_text() == "mine"
+
+
+def test_checksums_of_a_removed_data_set_are_replaced(tmp_path: Path) -> None:
+    for _ in range(2):
+        data_set.build_set(texts(tmp_path), tmp_path / "set", RULES, 1)
+        for suffix in "bin", "idx", "json":
+            (tmp_path / f"set.{suffix}").unlink()

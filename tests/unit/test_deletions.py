@@ -1,0 +1,71 @@
+"""Only the listed modules delete or truncate files. Others ask `elastic.run_files.ownership`."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+DELETES = re.compile(r"rmtree|\.unlink\b|os\.remove\b|\.rm(_file)?\(|[.f]truncate\(")
+MAY_DELETE = {
+    "files that ownership.py has judged, or their folder": """
+        elastic/run_files/lines.py
+        elastic/run_files/ownership.py
+        elastic/run_files/run_dir.py
+        trainer/cli/main.py
+        trainer/selftest/demo/jobs.py
+        trainer/verify/jobs.py
+        trainer/verify/orders.py
+    """,
+    "temporary files and folders of their own": """
+        elastic/faults/storage.py
+        elastic/launch/code.py
+        elastic/linux/readers.py
+        elastic/store/private_etcd.py
+        trainer/data/own_loop/documents.py
+        trainer/emulator/hardware.py
+        trainer/inspection/private_files.py
+        trainer/megatron_loop/adapter/bridge/export.py
+        trainer/megatron_loop/warm_up/isolation.py
+        trainer/operations/running_job.py
+        trainer/own_loop/checkpoint/staging.py
+        trainer/process/profiler.py
+        trainer/selftest/gpu_check/launchers.py
+        trainer/selftest/gpu_check/own_loop/jobs.py
+        trainer/selftest/gpu_check/own_loop/profiles.py
+    """,
+    "files whose content they have recognized, or whose creation they have recorded": """
+        elastic/checkpoint/owner.py
+        elastic/faults/injection.py
+        elastic/launch/requests.py
+        trainer/megatron_loop/metrics/logged_steps.py
+    """,
+    "paths that only everstep would choose, such as those in SAVE/everstep": """
+        elastic/allocation/node_rendezvous.py
+        elastic/run_files/not_started.py
+        elastic/snapshots/files.py
+        elastic/store/etcd_members.py
+        trainer/megatron_loop/checkpoints/loading.py
+        trainer/megatron_loop/worker/command.py
+        trainer/megatron_loop/worker/supervisor.py
+        trainer/operations/upgrade.py
+    """,
+    "checkpoints, trackers and data indexes": """
+        elastic/checkpoint/folder.py
+        elastic/checkpoint/megatron_tracker.py
+        trainer/megatron_loop/adapter/steps/data_indexes.py
+        trainer/megatron_loop/state/kept_checkpoints.py
+        trainer/megatron_loop/state/save_folder.py
+    """,
+    "a broken link under the old name of a run": "elastic/run_files/moved_dir.py",
+    "nothing, since it only names these calls": "trainer/script/file_changes.py",
+}
+"""The modules by what they delete. Users read the same in docs/run-directory.md."""
+
+
+def test_only_the_listed_modules_delete_files() -> None:
+    deleting = {
+        str(path.relative_to(ROOT))
+        for package in ("trainer", "elastic", "ntp", "health")
+        for path in (ROOT / package).rglob("*.py")
+        if DELETES.search(path.read_text(encoding="utf-8"))
+    }
+    assert deleting - set(" ".join(MAY_DELETE.values()).split()) == set()
