@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -228,21 +229,21 @@ def remove_named(run_dir: Path, names: Iterable[str], files: Files = RUN) -> Non
 # The demo.
 
 DEMO_MARK: Final = ".everstep-demo"
-DEMO_CHECKPOINTS: Final[Files] = {
-    r"checkpoints/(iter_\d{7}|step-\d+-g\d+|everstep)/.+/.+": _by_name,
-    r"checkpoints/(iter_\d{7}|step-\d+-g\d+|everstep)/.+": _by_name,
-    r"checkpoints/(latest_checkpointed_iteration\.txt|latest_train_state\.pt)": _by_name,
-}
+_SAVED_FOLDERS: Final = r"checkpoints/(iter_\d{7}|step-\d+-g\d+|everstep)"
+_TRACKERS: Final = r"checkpoints/(latest_checkpointed_iteration\.txt|latest_train_state\.pt)"
 
 
-def check_demo(run_dir: Path) -> None:
-    """Raise ForeignFile if `run_dir` has a run or checkpoints, unless they are the demo's."""
-    if (run_dir / DEMO_MARK).exists() or _is_unmarked_demo(run_dir):
-        return
-    if (run_dir / "journal.jsonl").exists() or any(run_dir.glob("checkpoints/*")):
+def clear_for_demo(run_dir: Path) -> None:
+    """Remove an earlier demo's run and checkpoints. Raises ForeignFile if they are another's."""
+    is_used = (run_dir / "journal.jsonl").exists() or any(run_dir.glob("checkpoints/*"))
+    if is_used and not (run_dir / DEMO_MARK).exists() and not _is_unmarked_demo(run_dir):
         raise ForeignFile(
             f"{run_dir} has a run or checkpoints that the demo has not made. Choose another --runs."
         )
+    (run_dir / DEMO_MARK).touch()
+    for folder in filter(Path.is_dir, _matching(run_dir, _SAVED_FOLDERS)):
+        shutil.rmtree(folder)
+    remove(run_dir, {_TRACKERS: _by_name, **RUN})
 
 
 def _is_unmarked_demo(run_dir: Path) -> bool:

@@ -123,13 +123,6 @@ def check_usable(path: Path, inputs: Iterable[str]) -> None:
     ownership.check_replaceable(path, names, {**ownership.RUN, **ownership.LOCK_FILE})
 
 
-def clear_for_demo(path: Path) -> None:
-    """Remove an earlier demo's run and checkpoints. Raises ForeignFile if they are another's."""
-    ownership.check_demo(path)
-    (path / ownership.DEMO_MARK).touch()
-    ownership.remove(path, {**ownership.DEMO_CHECKPOINTS, **ownership.RUN})
-
-
 def claim(path: Path) -> None:
     """Prepare `path` for a new run. Raises RunDirTaken if a run was already started there."""
     check_free(path)

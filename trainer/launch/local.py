@@ -23,12 +23,11 @@ from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
-from everstep.elastic.run_files.ownership import ForeignFile
+from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
 from everstep.elastic.run_files.run_dir import (
     CODE_FILE,
     RunDirTaken,
     claim,
-    clear_for_demo,
     held,
     release,
     reopen,

@@ -18,8 +18,8 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, RanksKeptEntry
 from everstep.elastic.run_files.lines import read_journal, read_summary
-from everstep.elastic.run_files.ownership import ForeignFile
-from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, clear_for_demo, held
+from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
+from everstep.elastic.run_files.run_dir import CHECKPOINTS, RunDirTaken, held
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.selftest.commands import (
     EverstepRun,

@@ -8,13 +8,12 @@ import pytest
 
 from everstep.elastic.metrics.targets import write_target
 from everstep.elastic.run_files import ownership
-from everstep.elastic.run_files.ownership import ForeignFile
+from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
 from everstep.elastic.run_files.run_dir import (
     INPUTS,
     JOURNAL,
     check_usable,
     claim,
-    clear_for_demo,
     held,
     read_inputs,
     release,
@@ -160,8 +159,10 @@ def test_demo_replaces_an_earlier_releases_demo_and_its_own(tmp_path):
     for job in "demo", "with-a-job-file":
         for run in runs:
             plant(shutil.copytree(FROZEN, run, dirs_exist_ok=True), *mine)
+            (run / "checkpoints/iter_0000006/tokenizer").mkdir(parents=True)
             config = run / "config.yaml"
             config.write_text(config.read_text().replace("released-frozen", job))
         for run in runs:
             clear_for_demo(run)
             assert contents(run).keys() == mine | {ownership.DEMO_MARK}
+            assert not (run / "checkpoints/iter_0000006").exists()
