@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from everstep.elastic.protocol.messages import DrainRequested
+from everstep.elastic.protocol.messages import DrainRequested, Quiesce
 from everstep.trainer.operations.running_job import RunningJob
 from tests.add_ons import add_on
 from tests.e2e.torchrun.jobs import until
@@ -137,6 +137,39 @@ def test_a_warning_a_drain_and_sigterm_get_a_snapshot_of_their_step(stock, tmp_p
     assert {24, 29} <= {*map(int, (tmp_path / "taken").read_text().split())}
     assert [entry["step"] for entry in job.entries("snapshot_written")] == [34]
     assert [line["loss"] for line in job.run.steps] == stock(*FLAGS, ranks=2).losses[:35]
+
+
+def end_once_told_to_pause(step):
+    """A patch: `step` lasts until the rank has the order to pause."""
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+
+    received = []
+
+    def receive(steps, message, plain=Steps.receive):
+        plain(steps, message)
+        received.append(type(message))
+
+    def end(steps, number, is_last, plain=Steps.step_ends):
+        until(lambda: number != step or Quiesce in received)
+        return plain(steps, number, is_last)
+
+    Steps.receive, Steps.step_ends = receive, end
+
+
+@pytest.mark.parametrize("resumes", [False, pytest.param(True, marks=pytest.mark.chaos)])
+def test_a_plain_stop_keeps_the_iterations_since_the_last_snapshot(stock, tmp_path, resumes):
+    saving = "--save saved --load saved --save-interval 100"
+    stop = partial(everstep, "stop", tmp_path / "run", "--no-wait")
+    patches = [partial(end_once_told_to_pause, 25)]
+    job, _ = run_with_break(tmp_path, 25, stop, saving, patches=patches)
+
+    assert job.run.exit_code == 130, job.run.output
+    (written,) = job.entries("snapshot_written")
+    assert written["step"] >= 25 and "discards" not in job.run.output
+    if resumes:
+        job = run_job(tmp_path, *FLAGS, saving, settings=BOTH_REPLICAS)
+        assert job.entries("plan")[-1]["resume_step"] == written["step"] + 1
+        assert [line["loss"] for line in job.run.steps] == stock(*FLAGS, ranks=2).losses
 
 
 @pytest.mark.parametrize(
