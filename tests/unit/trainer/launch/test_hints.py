@@ -23,12 +23,14 @@ from everstep.trainer.config.file import load, merged
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.inspection import update
+from everstep.trainer.launch import earlier_facts
 from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
 from everstep.trainer.launch.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.megatron_loop.rank.differences import Comparison
-from tests.unit.trainer.launch.test_megatron_start import job, saved  # noqa: F401
+from tests.unit.trainer.launch.test_first_save import clock  # noqa: F401
+from tests.unit.trainer.launch.test_megatron_start import job, saved, saved_whole  # noqa: F401
 
 FACTS = {
     "script": {"world_size": 8},
@@ -76,6 +78,7 @@ def differences(hinted, real, in_load=None, **plan):
         ({}, {}, {}),
         (saves("/runs/0601/ckpt"), saves("/runs/0602/ckpt"), {}),
         (saves("/runs/red"), saves("/runs/blue"), {"resumes": True}),
+        (saves("/20261231"), saves("/20270102"), {"resumes": True, "is_guessed": True}),
         (RAMP, RAMP, {}),
         ({}, loads(folder="/save"), {}),
         (loads(folder="/save"), {}, {}),
@@ -96,6 +99,7 @@ def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
         ({}, TP4, {"is_full_size": False}, "parallel.tensor is 4 instead of 2"),
         (saves("/red"), saves("/blue"), {}, "--save is /blue instead of /red"),
         (saves("/red"), saves("/blue"), {"resumes": True, "is_guessed": True}, "--save is /blue"),
+        (saves("/lr1"), saves("/lr3"), {"resumes": True, "is_guessed": True}, "--save is /lr3"),
         (saves("/tp2"), saves("/tp4") | TP4, {}, "--save is /tp4"),
         (saves("/gpt3"), saves("/gpt3/0601"), {}, "--save is /gpt3/0601 instead of /gpt3"),
         (loads(folder="/a"), loads(folder="/a"), {"in_load": 4}, "checkpoint of iteration 4"),
@@ -136,6 +140,41 @@ def test_a_run_that_gives_up_its_hooks_keeps_its_directory_through_a_requeue(job
         start(with_settings(plain, {"megatron.facts_from": "read"}))
     earlier = yaml.safe_load(start(plain).inputs["config.yaml"])
     assert start(with_earlier_correction(config, earlier)).obstacles.hooks == "a hook has failed"
+
+
+@pytest.mark.parametrize("changed", ["nothing", "the script", "the checkout", "everstep"])
+def test_lost_hooks_are_tried_again_only_with_other_code(job, monkeypatch, changed):  # noqa: F811
+    def check_out(name):
+        (job.folder / name).mkdir()
+        (job.folder / name / "team_loop.py").write_text(f"# {name}")
+        monkeypatch.syspath_prepend(job.folder / name)
+
+    check_out("old")
+    Path(job.script.path).write_text("import team_loop")
+    job.trains(10)
+    (job.run_dir / "steps.jsonl").write_text('{"step": 9}\n')
+    config, run, _ = job.prepare(folder=job.save)
+    run.code.save(job.run_dir)
+    plain = relaunched(config, Relaunch("a hook has failed"))
+    (job.run_dir / "config.yaml").write_text(yaml.safe_dump(all_settings(plain)))
+    saved_whole(job.save, 20)
+    if changed == "the script":
+        Path(job.script.path).write_text("import team_loop  # repaired")
+    elif changed == "the checkout":
+        check_out("new")
+    elif changed == "everstep":
+        monkeypatch.setattr(earlier_facts, "libraries_digest", lambda: "newer")
+    again = with_earlier_correction(config, earlier_facts.settings_that_hold(job.run_dir))
+    assert bool(again.megatron.why_no_hooks) == (changed == "nothing")
+    assert job.start(folder=job.save) == (20, True)
+
+
+@pytest.mark.parametrize(("load", "resumes"), [("/save", True), ("/base", False)])
+def test_a_job_that_gives_up_its_hooks_remembers_whether_it_resumes(load, resumes):
+    config = config_of(loads(folder=load))
+    plain = relaunched(config, Relaunch("a hook has failed"))
+    for each in plain, with_earlier_correction(config, all_settings(plain)):
+        assert (each.megatron.plain_save, each.megatron.resumes_by_itself) == ("/save", resumes)
 
 
 @pytest.mark.parametrize("file", [b"same", b"edited"])
