@@ -165,7 +165,7 @@ class SaveFolder:
                 # The save that allows the deletion may have ended since the last reading, and a
                 # rollback may even have followed it.
                 self._read_trackers()
-                saved = self._journal.checkpoints(self._since)
+                saved = self._journal.checkpoints(each.since)
                 each.newest_at_deletion = max([self._tracked(), *saved])
 
     def _add_complete(self, journaled=(), *, is_at_rest=False):
