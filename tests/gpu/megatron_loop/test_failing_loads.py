@@ -67,7 +67,7 @@ def test_a_snapshot_whose_load_hangs_is_set_aside(stock, tmp_path):
     job = run_job(
         tmp_path,
         *flags,
-        "--save saved --load saved --save-interval 5",
+        "--save saved --load saved --save-interval 5 --distributed-timeout-minutes 1",
         faults=[kill(8, "backward", heal_at_step=0)],
         patches=[hang_in_snapshot_loads],
         settings=["parallel.min_replicas=2", "health.progress_initial_seconds=45"],
