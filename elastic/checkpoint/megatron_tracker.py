@@ -78,13 +78,24 @@ def complete_iterations(save: str | Path) -> list[int]:
     ]
 
 
+def has_release(save: str | Path) -> bool:
+    """Return whether `save` has initial weights, which a tracker names as ``release``."""
+    return Path(save, "release").is_dir()
+
+
 def point_tracker_at(save: str | Path, iteration: int | None) -> None:
-    """Make both tracker files name `iteration`, or remove them if it is None. Raises OSError."""
+    """Make both tracker files name `iteration`. Raises OSError.
+
+    With None, they are as before the first save: they name the ``release`` weights, or are removed.
+    """
     state = None
-    if iteration is not None:
+    if iteration is None:
+        text = b"release" if has_release(save) else None
+    else:
+        text = b"%d" % iteration
         with suppress(FileNotFoundError):
             state = (folder_of(save, iteration) / OWN_TRAIN_STATE).read_bytes()
-    replace_tracker(Path(save, TRACKER), None if iteration is None else b"%d" % iteration)
+    replace_tracker(Path(save, TRACKER), text)
     replace_tracker(Path(save, TRAIN_STATE), state)
 
 

@@ -6,6 +6,7 @@ its next save also deletes whichever checkpoint the tracker names, even a newer 
 
 from __future__ import annotations
 
+import os
 import sys
 from itertools import count
 from pathlib import Path
@@ -87,4 +88,10 @@ def move_into(folder: Path, into: Path, prefix: str = "") -> Path:
     taken = {path.name for path in into.iterdir()}
     stem = prefix + folder.name
     names = (f"{stem}.{number}" if number else stem for number in count())
-    return folder.rename(into / next(name for name in names if name not in taken))
+    moved = into / next(name for name in names if name not in taken)
+    if not folder.is_symlink() or folder.readlink().is_absolute():
+        return folder.rename(moved)
+    # A relative link would dangle in another directory.
+    moved.symlink_to(os.path.relpath(os.path.realpath(folder), into.resolve()))
+    folder.unlink()
+    return moved

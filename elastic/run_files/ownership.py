@@ -228,7 +228,8 @@ def remove_named(run_dir: Path, names: Iterable[str], files: Files = RUN) -> Non
 
 # The demo.
 
-DEMO_MARK: Final = ".everstep-demo"
+DEMO_MARK: Final = "made-by-everstep-demo"
+"""It is not hidden, so that `rm -r DIR/*` removes it together with the demo's run."""
 _SAVED_FOLDERS: Final = r"checkpoints/(iter_\d{7}|step-\d+-g\d+|everstep)"
 _TRACKERS: Final = r"checkpoints/(latest_checkpointed_iteration\.txt|latest_train_state\.pt)"
 

@@ -51,6 +51,7 @@ MAY_DELETE = {
     "checkpoints, trackers and data indexes": """
         elastic/checkpoint/folder.py
         elastic/checkpoint/megatron_tracker.py
+        elastic/checkpoint/skipped.py
         trainer/megatron_loop/adapter/steps/data_indexes.py
         trainer/megatron_loop/state/kept_checkpoints.py
         trainer/megatron_loop/state/save_folder.py

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from itertools import product
 from pathlib import Path
 from uuid import uuid4
 
 import typer
 
-from everstep.elastic.checkpoint.megatron_tracker import tracked_iteration
+from everstep.elastic.checkpoint.last_load import LAST_LOAD
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, tracked_iteration
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.protocol.data_order import merged
@@ -158,13 +161,7 @@ class Rollback:
             raise ValueError("The job has stopped and has no --save, so it has no earlier state.")
         if not Path(save).is_dir():
             raise ValueError(f"--save {save} is missing. Check that the storage is mounted.")
-        original = Path(save, run_dir.name).resolve()
-        is_in_a_save = tracked_iteration(run_dir.parent) is not None
-        if is_in_a_save and original != run_dir and (original / JOURNAL).exists():
-            raise ValueError(
-                f"{run_dir} is a copy of {original}, and still names the checkpoints in {save}. "
-                "Start the job with its new --save first."
-            )
+        _check_is_no_copy(run_dir, Path(save))
 
     def _journal(self, request: RollbackRequested, abandoned: Range) -> None:
         # The job's clock has stopped, and the time since is not the job's.
@@ -192,6 +189,21 @@ class Rollback:
             ranges = (f"{it.start + 1}-{it.stop}" if len(it) > 1 else str(it.stop) for it in skips)
             typer.echo(f"Skipped iterations: {', '.join(ranges)}.")
             typer.echo(how_to_skip(self._config, skips))
+
+
+def _check_is_no_copy(run_dir: Path, save: Path) -> None:
+    """Raise ValueError if a folder with both was copied, so that `save` is the original's."""
+    for here, there in product((run_dir, *run_dir.parents), (save, *save.parents)):
+        original = there / run_dir.relative_to(here)
+        own_save = here / save.relative_to(there)
+        # Unlike `Path.exists`, this does not raise in a folder that the user may not enter.
+        has_state = any(os.path.lexists(own_save / it) for it in (TRACKER, TRAIN_STATE, LAST_LOAD))
+        if has_state and os.path.lexists(original / JOURNAL) and not original.samefile(run_dir):
+            where = "" if own_save == run_dir.parent else ", in a new --run-dir"
+            raise ValueError(
+                f"{run_dir} is a copy of {original}, and still names the checkpoints in {save}. "
+                f"First start the job with {own_save} as its --save and --load{where}."
+            )
 
 
 def _returns_to(iteration: int, request: RollbackRequested) -> str:

@@ -14,7 +14,10 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.trainer.verify.orders import PLACEHOLDER
 
 _FLAGS: Final = ("module", "no_python", "run_path")
-_PROTECTED: Final = ("--save", "--load", "--tensorboard-dir", "--wandb-save-dir")
+_PROTECTED: Final = (
+    *("--save", "--load", "--non-persistent-global-ckpt-dir"),
+    *("--tensorboard-dir", "--wandb-save-dir"),
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 import sys
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -24,6 +24,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
     tracked_iteration,
 )
+from everstep.elastic.checkpoint.skipped import SKIPPED, move_into
 from everstep.trainer.megatron_loop.state.save_record import SaveRecord
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
@@ -121,7 +122,7 @@ class KeptCheckpoints:
             outdated = {each for each in record.extra - self._busy if each < before}
         for iteration in outdated:
             with suppress(OSError):
-                self._remove(iteration)
+                self._remove(iteration, shutil.rmtree)
 
     def remove_partial(self) -> None:
         """Remove what interrupted saves and deletions have left."""
@@ -132,8 +133,17 @@ class KeptCheckpoints:
                 if self._is_whole(iteration):
                     with self._editing() as record:
                         record.unfinished.discard(iteration)
-                elif iteration != latest_iteration(self._location) and self._remove(iteration):
-                    _say_removed(folder_of(self._location, iteration))
+                elif iteration != latest_iteration(self._location):
+                    self._remove(iteration, self._clear_away)
+
+    def _clear_away(self, folder: Path) -> None:
+        if stored_at(folder).format and looks_whole(folder):
+            # It may lack a file, but torchrun may also have completed it since.
+            moved = move_into(folder, Path(self._location, SKIPPED))
+            print(f"everstep: A save that may not have finished is in {moved}.", file=sys.stderr)
+        else:
+            shutil.rmtree(folder)
+            _say_removed(folder)
 
     def _is_whole(self, iteration: int) -> bool:
         # A save writes the tracker last. Before that, any file may still be missing.
@@ -141,16 +151,14 @@ class KeptCheckpoints:
         folder = folder_of(self._location, iteration)
         return is_named and stored_at(folder).is_complete and looks_whole(folder)
 
-    def _remove(self, iteration: int) -> bool:
+    def _remove(self, iteration: int, remove: Callable[[Path], None]) -> None:
         folder = folder_of(self._location, iteration)
         # As for Megatron, a link is the user's way to protect a checkpoint.
-        removes = folder.exists() and not folder.is_symlink() and iteration not in self._busy
-        if removes:
-            shutil.rmtree(folder)
+        if folder.exists() and not folder.is_symlink() and iteration not in self._busy:
+            remove(folder)
         with self._editing() as record:
             if iteration not in self._busy:
                 record.forget(iteration)
-        return removes
 
     @contextmanager
     def _editing(self) -> Iterator[SaveRecord]:

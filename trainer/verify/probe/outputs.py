@@ -20,6 +20,7 @@ from everstep.trainer.verify.orders import PLACEHOLDER, Orders
 _MOVED: Final = (
     *("save", "dataloader_save", "ckpt_convert_save", "tensorboard_dir", "wandb_save_dir"),
     *("config_logger_dir", "save_config_filepath", "result_rejected_tracker_filename"),
+    "non_persistent_global_ckpt_dir",
 )
 _SWITCHED_OFF: Final = (
     *("wandb_project", "enable_one_logger", "mlflow_experiment", "comet_project"),

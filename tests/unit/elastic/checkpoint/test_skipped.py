@@ -95,3 +95,12 @@ def test_the_tracker_can_return_to_a_checkpoint_in_the_torch_format(tmp_path):
     save(tmp_path, 20)
     set_abandoned_aside(str(tmp_path), 15, 21)
     assert latest_iteration(tmp_path) == 10
+
+
+@pytest.mark.parametrize("is_relative", [True, False])
+def test_a_linked_checkpoint_is_still_reached_after_its_move(tmp_path, is_relative):
+    save(tmp_path, 10, 20)
+    kept = folder_of(tmp_path, 20).rename(tmp_path / "kept")
+    folder_of(tmp_path, 20).symlink_to("kept" if is_relative else kept)
+    (moved,) = set_aside(tmp_path, 10)
+    assert moved.samefile(kept) and iterations(tmp_path) == [10]

@@ -153,6 +153,15 @@ def test_demo_refuses_a_users_run_of_the_same_name(tmp_path):
     assert contents(run) == contents(FROZEN)
 
 
+def test_demo_refuses_a_users_run_in_a_directory_that_was_emptied_after_a_demo(tmp_path):
+    clear_for_demo(tmp_path)
+    for visible in tmp_path.glob("[!.]*"):
+        visible.unlink()
+    shutil.copytree(FROZEN, tmp_path, dirs_exist_ok=True)
+    with pytest.raises(ForeignFile, match="another --runs"):
+        clear_for_demo(tmp_path)
+
+
 def test_demo_replaces_an_earlier_releases_demo_and_its_own(tmp_path):
     runs = tmp_path / "demo", tmp_path / "demo-reference"
     mine = {"checkpoints/notes.txt", "logs/mine.log"}

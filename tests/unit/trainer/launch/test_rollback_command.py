@@ -188,3 +188,27 @@ def test_a_refused_request_changes_nothing(run):
 def test_the_flags_for_torchrun_include_the_scripts_own_skips(run, settings, own, flags):
     config = with_settings(run.config(), settings | {"script.arguments": own.split()})
     assert skip_flags(config, [Range(4, 6)]) == flags.split()
+
+
+@pytest.mark.parametrize("place", ["run", "runs/first", "save/runs/first", "."])
+def test_a_copy_is_refused_but_a_moved_run_directory_is_not(run, tmp_path_factory, place):
+    moved = run.run_dir.rename(tmp_path_factory.mktemp("moved") / "run")
+    original = shutil.copytree(moved, run.folder / place, dirs_exist_ok=True)
+    run.run_dir = shutil.copytree(run.folder, tmp_path_factory.mktemp("copies") / "b") / place
+    assert "is a copy" in rollback(run, "--to 0", code=2)
+    assert iterations(run.save) == [10, 20, 30]
+    run.run_dir = original
+    rollback(run, "--to 20")
+    run.run_dir = moved
+    rollback(run, "--to 10")
+
+
+def test_a_rollback_to_the_start_returns_to_the_release_weights(run):
+    run.trains(40)
+    (run.save / "release").mkdir()
+    rollback(run, "--to 0")
+    assert latest_iteration(run.save) == 0
+    _, _, found = run.prepare(folder=run.save)
+    assert (found.iteration, found.source) == (0, str(run.save))
+    run.trains(10)
+    assert next_start(run) == (10, ())

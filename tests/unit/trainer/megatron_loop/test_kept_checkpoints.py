@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, folder_of, iterations
+from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.trainer.megatron_loop.checkpoints import saves
 from everstep.trainer.megatron_loop.state.kept_checkpoints import RECORD
 
@@ -156,3 +157,15 @@ def test_a_partial_non_persistent_checkpoint_is_removed(job):
 
 def test_a_non_persistent_save_deletes_no_regular_checkpoint(job):
     assert job.saves._displaced(None, 7) == 0
+
+
+def test_an_interrupted_save_that_torchrun_has_completed_is_not_deleted(job):
+    job.flags.save_retain_interval = None
+    job.save(5)
+    job.begin(100)
+    job.begin(105)
+    job.finish(100)
+    (job.folder / TRACKER).write_text("5")
+    job.start()
+    assert job.save(10) == [5, 10]
+    assert iterations(job.folder / SKIPPED) == [100]

@@ -92,3 +92,13 @@ os.makedirs(saves.save), os.makedirs(logger.tensorboard_dir)
 )
 def test_a_write_to_the_real_save_is_stopped_with_a_remedy(tmp_path, write):
     assert "@SCRATCH@" in problem_of(tmp_path, write, f"--save={tmp_path}/real")
+
+
+def test_the_directory_of_non_persistent_checkpoints_is_redirected_and_protected(tmp_path):
+    program = """
+args = parse_args(non_persistent_global_ckpt_dir="real")
+os.makedirs(args.non_persistent_global_ckpt_dir)
+"""
+    flag = f"--non-persistent-global-ckpt-dir={tmp_path}/real"
+    assert problem_of(tmp_path, program, flag) is None
+    assert "@SCRATCH@" in problem_of(tmp_path, "shutil.rmtree('real')", flag)
