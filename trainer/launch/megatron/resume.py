@@ -27,6 +27,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     TRACKER,
     complete_iterations,
     folder_of,
+    has_release,
     iterations,
     latest_iteration,
     tracked_iteration,
@@ -363,7 +364,8 @@ def _resumed(
     if is_same_folder(megatron.load.folder, found.save):
         # The ranks then load what they loaded at the run's first start.
         first = history.first_iteration
-        return replace(found, iteration=first, source=found.save if first else "")
+        source = found.save if first or has_release(found.save) else ""
+        return replace(found, iteration=first, source=source)
     iteration, source = as_flags_say(megatron)
     return replace(found, iteration=iteration, source=source)
 

@@ -17,7 +17,9 @@ from everstep.elastic.checkpoint.last_load import (
 from everstep.elastic.checkpoint.megatron_tracker import (
     complete_iterations,
     folder_of,
+    has_release,
     mend_tracker,
+    point_tracker_at,
     tracked_iteration,
 )
 from everstep.elastic.checkpoint.retries import IN_RANK_SECONDS, StorageUnreadable, retried
@@ -67,8 +69,16 @@ def prepare_load(assignment: Assignment, restore: Callable[[TrainingState], None
     elif _loads_from_save(assignment):
         if plan.resume_step and not assignment.config.megatron.load.renumbers:
             _in_save(assignment, partial(mend_tracker, source, plan.resume_step))
+        elif assignment.snapshots.abandoned and not assignment.config.megatron.load.renumbers:
+            _in_save(assignment, partial(_return_to_release, save, assignment.snapshots.abandoned))
         loads.load_as_at_job_start(plan.resume_step)
     hooks.attach(loads)
+
+
+def _return_to_release(save: str, abandoned: int) -> None:
+    """Set the tracker back before the load, because no flag selects the ``release`` weights."""
+    if has_release(save) and (tracked_iteration(save) or 0) <= abandoned:
+        point_tracker_at(save, None)
 
 
 def _is_only_in(save: str, non_persistent: str, iteration: int) -> bool:

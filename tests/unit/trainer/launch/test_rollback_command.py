@@ -5,7 +5,7 @@ import shutil
 from functools import partial
 from itertools import count
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from typer.testing import CliRunner
@@ -25,6 +25,7 @@ from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.script.torchrun_flags import skip_flags
 from tests.unit.trainer.launch.test_megatron_start import (  # noqa: F401
     ATTEMPT,
@@ -212,3 +213,20 @@ def test_a_rollback_to_the_start_returns_to_the_release_weights(run):
     assert (found.iteration, found.source) == (0, str(run.save))
     run.trains(10)
     assert next_start(run) == (10, ())
+
+
+@pytest.mark.parametrize("has_release", [True, False])
+def test_the_ranks_find_the_release_weights_after_an_interrupted_rollback(run, has_release):
+    if has_release:
+        (run.save / "release").mkdir()
+    with patch.object(Path, "rename", side_effect=KeyboardInterrupt):
+        rollback(run, "--to 0", code=130)
+    config, _, found = run.prepare(folder=run.save)
+    assert bool(found.source) == has_release
+    plan = run.controlled(folder=run.save).plan
+    rank = Mock(rank=0, plan=plan, snapshots=plan.snapshots, config=config)
+    with patch.object(loading.hooks, "attach"):
+        loading.prepare_load(rank, Mock())
+    assert latest_iteration(run.save) == (0 if has_release else 30)
+    loading.move_skipped(rank, 0)
+    assert iterations(run.save / SKIPPED) == [10, 20, 30]
