@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from everstep.elastic.checkpoint.last_load import read_last_load
 from everstep.elastic.checkpoint.megatron_tracker import (
     METADATA,
     TRACKER,
@@ -116,9 +117,16 @@ class SaveFolder:
                 return True
         return False
 
-    def adopt(self, step: int) -> bool:
-        """Return whether the tracker names a whole checkpoint of `step`, so that no save is due."""
+    def adopt(self, step: int, *, has_base: bool = False) -> bool:
+        """Return whether the tracker names a whole checkpoint of `step`, so that no save is due.
+
+        If the folder `has_base` weights for fine-tuning, only a tracker that has moved counts.
+        """
         with suppress(OSError):
+            if has_base:
+                last = read_last_load(self._location)
+                if last is None or last.tracked == step + 1:
+                    return False
             is_named = tracked_iteration(self._location) == step + 1
             if is_named and stored_at(self._folder(step)).is_complete:
                 # The failure may have come between the two tracker files.

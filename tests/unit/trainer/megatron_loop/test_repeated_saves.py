@@ -5,6 +5,7 @@ import os
 import pytest
 import torch
 
+from everstep.elastic.checkpoint.last_load import LastLoad, write_last_load
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.trainer.megatron_loop.state.save_folder import SaveFolder
 
@@ -30,3 +31,11 @@ def test_a_truncated_checkpoint_is_saved_again(tmp_path, weights):
     (tmp_path / TRACKER).write_text("4")
     os.truncate(weights, 100)
     assert not SaveFolder(str(tmp_path)).adopt(3)
+
+
+@pytest.mark.parametrize(("base", "is_adopted"), [(1000, True), (4, False), (None, False)])
+def test_a_fine_tuning_run_adopts_its_own_save_but_no_base(tmp_path, weights, base, is_adopted):
+    (tmp_path / TRACKER).write_text("4")
+    if base:
+        write_last_load(str(tmp_path), LastLoad({}, generation=1, iteration=0, tracked=base))
+    assert SaveFolder(str(tmp_path)).adopt(3, has_base=True) == is_adopted
