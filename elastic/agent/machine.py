@@ -75,6 +75,7 @@ from everstep.elastic.protocol.messages import (
     NodeNotice,
     NodeProgress,
     NodeReport,
+    OwnFilesObserved,
     PhaseDone,
     ProbeChanged,
     Quiesce,
@@ -608,6 +609,8 @@ class AgentMachine:
             case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
                 return self._add_report(member, message)
             case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
+                return self._add_report(member, message)
+            case OwnFilesObserved():
                 return self._add_report(member, message)
             case UpdateChecked():
                 self.orders.record_answer(message)

@@ -23,6 +23,7 @@ from everstep.elastic.protocol.messages import (
     InPlaceFailed,
     NodeNotice,
     NodeProgress,
+    OwnFilesObserved,
     PhaseDone,
     RankStarted,
     RecoveryChecked,
@@ -140,6 +141,8 @@ def updated_status(status: WorkerStatus, report: WorkerReport) -> WorkerStatus:
             return replace(status, script=report)
         case CommandWatched():
             return replace(status, watched=report)
+        case OwnFilesObserved():
+            return replace(status, own_files=report)
         case GuestsRefused():
             return replace(status, guests_refused=report)
         case RecoveryChecked():

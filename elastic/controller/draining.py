@@ -33,7 +33,7 @@ class Draining:
 
     def __init__(self, job: Job) -> None:
         self._job = job
-        self._considered: tuple[int, _Available] = (0, (0, frozenset()))
+        self._considered: tuple[int, _Available, bool] = (0, (0, frozenset()), True)
         self._drain_considered = self._considered[1]
         self._mitigated: object = None
         self._in_use: tuple[object, frozenset[int]] = (None, frozenset())
@@ -43,7 +43,7 @@ class Draining:
         job, plan = self._job, self._job.plan
         # If a plan has no use for the available workers, that holds until they change.
         available = (job.members.changes, job.quarantine.held(now))
-        considered = (job.generation, available)
+        considered = (job.generation, available, job.may_pause)
         is_last = job.step_in_flight() >= job.shape.steps - 1
         if plan is None or considered == self._considered or is_last or job.ending:
             return []
@@ -56,6 +56,8 @@ class Draining:
             waits = self._give_up_draining(situation.with_degraded(), plan, now)
             if job.phases.is_interrupted:
                 return waits
+        if not job.may_pause:
+            return waits
         impaired = sorted(m.device for m in job.placed if m.device in situation.degraded)
         if impaired and job.planner.can_replace(situation, plan):
             names = ", ".join(map(str, impaired))
@@ -74,7 +76,7 @@ class Draining:
         """Reconfigure the job if it should change its number of replicas or use fewer nodes."""
         job, scaling, size = self._job, self._job.scaling, self._job.shape.replicas
         effects: list[Effect] = []
-        if job.may_resize:
+        if job.may_resize and job.may_pause:
             target = scaling.target(job.planner, now)
             if target > size and not scaling.is_requested and not job.pays(size, target, now):
                 effects = job.postpone_scaling(target, now)
@@ -95,6 +97,7 @@ class Draining:
         if (
             not slow.sets_batch_split
             or not plan
+            or not job.may_pause
             or job.ending
             or job.step_in_flight() >= job.shape.steps - 1
         ):

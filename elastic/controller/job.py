@@ -688,6 +688,11 @@ class Job(ABC):
             self.shape = dataclasses.replace(self.shape, replicas=size)
             self.scaling.record_resize(self.shape, now)
 
+    @property
+    def may_pause(self) -> bool:
+        """Whether now is a good time for a reconfiguration that could also wait."""
+        return True
+
     def advance_update(self, now: float) -> list[Effect]:
         """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
         updates = self.updates
@@ -700,6 +705,8 @@ class Job(ABC):
             return updates.begin_check(self.members.alive(), self.placed, step, left_out)
         if problem := self._update_problem(updates.checked, now):
             return updates.refuse(problem)
+        if not self.may_pause:
+            return []
         self._update_generation = self.generation + 1
         return self.announce(f"update {request.id} is ready for its trial", False, now)
 

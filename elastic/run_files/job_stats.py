@@ -20,6 +20,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointEntry,
     CheckpointGivenUpEntry,
     NoSnapshotsEntry,
+    OwnFilesEntry,
     SnapshotCostEntry,
     SnapshotIntervalEntry,
     SnapshotWrittenEntry,
@@ -203,6 +204,8 @@ class JobStats:
     """What the snapshots of the latest plan cost."""
     why_no_snapshots: str | None = None
     """The reason why the job has taken no snapshots since its last start, if that is the case."""
+    reset_state: str | None = None
+    """What a resume has reset of the state in the script's own files."""
     script_error: ScriptErrorEntry | None = None
     """The latest error of the script since the job's last start."""
     why_no_guests: str | None = None
@@ -378,6 +381,11 @@ class JobStats:
                 self.snapshot_interval, self.snapshot_interval_cause = entry.steps, entry.cause
             case SnapshotCostEntry():
                 self.snapshot_cost, self.why_no_snapshots = entry, None
+                # The ranks may have disproved what the read of the script suspected.
+                self.obstacles = self.obstacles and replace(self.obstacles, snapshots="")
+            case OwnFilesEntry():
+                self.why_no_snapshots = entry.own.why_no_snapshots or self.why_no_snapshots
+                self.reset_state = entry.own.what_was_reset
             case NoSnapshotsEntry():
                 self.snapshot_cost, self.why_no_snapshots = None, entry.reason
             case ScriptErrorEntry():

@@ -174,6 +174,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """Why a launch that is newer than all of the above has not started, if there is one."""
     degraded_gpus: tuple[str, ...] = ()
     """The GPUs that still work, but have hardware warnings."""
+    reset_state: str | None = None
+    """What a resume has reset of the state in the script's own files, if anything."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -247,6 +249,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         script_error=f"{when}on {error.member}: {error.error}" if error else None,
         guests=tuple(plan.guests or ()) if plan is not None else (),
         why_no_guests=stats.why_no_guests,
+        reset_state=stats.reset_state,
         why_no_snapshots=stats.why_no_snapshots,
         replicas=stats.replicas,
         wanted_replicas=stats.asked.wanted if stats.asked else None,

@@ -304,8 +304,8 @@ class MegatronConfig(Settings):
     show no obstacle."""
     sign_of_trouble: Text | None = None
     """Reason to suspect that the script's checkpoints keep state that a snapshot would lack. The
-    job then takes no snapshots, unless megatron.protection is `trusted`. With
-    megatron.stateless_saves, the ranks decide."""
+    ranks check it again, and take no snapshots while it holds, unless megatron.protection is
+    `trusted`."""
     state_bytes: int = Field(default=0, ge=0, le=10**16, json_schema_extra={"unit": "bytes"})
     """Low estimate of the size of an in-memory snapshot in bytes, summed over all ranks. everstep
     uses it to check host memory before a job without `--save` starts. 0 skips that check, but the
@@ -327,10 +327,15 @@ class MegatronConfig(Settings):
 
         The text is worded as part of a sentence.
         """
+        sign = None if self.is_trusted or self.stateless_saves else self.sign_of_trouble
+        return self.never_snapshots or sign or ""
+
+    @property
+    def never_snapshots(self) -> str:
+        """The same, but only if nothing that the ranks observe could change it."""
         if not (self.snapshots or self.why_no_hooks):
             return "megatron.snapshots is false"
-        sign = None if self.is_trusted or self.stateless_saves else self.sign_of_trouble
-        return self.why_no_hooks or self.why_no_snapshots or sign or ""
+        return self.why_no_hooks or self.why_no_snapshots or ""
 
     @property
     def why_new_processes(self) -> str:

@@ -15,6 +15,7 @@ from everstep.elastic.protocol.journal.checkpoints import (
     CheckpointRefusedEntry,
     CheckpointUnreadableEntry,
     NoSnapshotsEntry,
+    OwnFilesEntry,
     SnapshotDamagedEntry,
     SnapshotIntervalEntry,
     SnapshotNotWrittenEntry,
@@ -100,6 +101,7 @@ from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.views.progress_text import (
     no_guests,
     no_snapshots,
+    own_files,
     size_asked,
     size_reached,
     why_snapshots_are_rare,
@@ -332,6 +334,8 @@ def _of_saved_state(entry: JournalEntry, loop: str) -> str | None:
             return f"A snapshot is taken every {entry.steps:g} iterations, {why}"
         case SnapshotIntervalEntry():
             return "A snapshot is taken after every iteration again"
+        case OwnFilesEntry():
+            return own_files(entry.own)
         case NoSnapshotsEntry() if entry.reason != TRAINS_NOTHING:
             return f"WARNING: {no_snapshots(entry.reason, entry.saves)}"
         case CheckpointAlarmEntry():

@@ -10,6 +10,7 @@ from itertools import groupby
 
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.journal.requests import ScaledEntry
+from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.speed import Speed
 from everstep.health.formatting import counted, duration, step_name, step_noun, step_number
@@ -128,6 +129,21 @@ def _numbers(numbers: Sequence[int]) -> str:
     grouped = groupby(enumerate(numbers), key=lambda pair: pair[1] - pair[0])
     runs = ([str(number) for _, number in run] for _, run in grouped)
     return ", ".join(f"{run[0]}-{run[-1]}" if len(run) > 2 else ", ".join(run) for run in runs)
+
+
+def own_files(own: OwnFiles) -> str | None:
+    """Say what follows from the script's own files, apart from a loss of the snapshots."""
+    if own == OwnFiles():
+        return "The script's last save added no file of its own, so snapshots lack none."
+    warnings = []
+    if own.what_was_reset:
+        warnings.append(f"Unless the script has restored it, {own.what_was_reset}.")
+    if own.lacks_in_extra_saves:
+        warnings.append(
+            f"The job saves a checkpoint only when the script does, because any other would lack "
+            f"{' or '.join(own.files)}. Write such files in every call of save_checkpoint."
+        )
+    return f"WARNING: {' '.join(warnings)}" if warnings else None
 
 
 def no_snapshots(why: str, saves: bool) -> str:

@@ -87,6 +87,7 @@ from everstep.elastic.protocol.messages import (
     Failed,
     GuestsRefused,
     InPlaceFailed,
+    OwnFilesObserved,
     PhaseDone,
     Quiesce,
     RankStarted,
@@ -168,6 +169,12 @@ class MegatronJob(Job):
         return self._states.takes_snapshots or self.saves.is_on
 
     @property
+    def may_pause(self) -> bool:
+        """Whether the ranks could keep their state through a pause, or have only just saved it."""
+        can_store = self._states.takes_snapshots or not self.saves.are_scripts_only
+        return can_store or self.saves.is_fresh(self.committed)
+
+    @property
     def planner(self) -> Planner:
         """The planner for the job's present shape."""
         return MegatronPlanner(self.shape)
@@ -233,6 +240,8 @@ class MegatronJob(Job):
                 self._checks.record_step(note)
             case SnapshotInterval():
                 return self._states.record_interval(note)
+            case OwnFilesObserved() if is_current:
+                return self.saves.own_files.record(note)
             case SnapshotDamaged(node, snapshot, rank):
                 self.quiescence.forget_shard(node, snapshot, rank)
                 return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]
@@ -389,6 +398,7 @@ class MegatronJob(Job):
                 status.script,
                 status.in_place_failed,
                 status.guests_refused,
+                status.own_files,
             ):
                 if note is not None:
                     result += self.record_report(note, now)

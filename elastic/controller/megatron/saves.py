@@ -13,6 +13,7 @@ from collections.abc import Collection
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.events import Effect
+from everstep.elastic.controller.megatron.own_files import OwnFilesReports
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.controller.saves import Saves
 from everstep.elastic.planning.job_shape import MegatronRules
@@ -24,6 +25,8 @@ from everstep.elastic.protocol.messages import Finalized, SaveFailed, StepDone
 FIRST_RETRY_FRACTION = 1 / 60
 """The time until a failed save is retried, as a fraction of checkpoint.timeout_seconds. It doubles
 with each failure, up to that timeout."""
+FRESH_STEPS = 3
+"""The steps after a new checkpoint in which ranks that cannot save may be asked to pause."""
 
 
 def journaled_checkpoints(journaled: Journaled) -> list[CheckpointId]:
@@ -61,6 +64,18 @@ class MegatronSaves(Saves):
         self._unfinalized: Finalized | None = None
         self._failed: tuple[CheckpointId, float] | None = None
         """The latest failed save and its time, until another save is requested."""
+        self.own_files = OwnFilesReports()
+        self._newest_since: tuple[CheckpointId | None, int] = None, -1
+        """The newest checkpoint, and the step that was committed when it was complete."""
+
+    @property
+    def are_scripts_only(self) -> bool:
+        """Whether the ranks decline to save, because only the script's checkpoints are whole."""
+        return self.own_files.latest.lacks_in_extra_saves
+
+    def is_fresh(self, committed: int) -> bool:
+        """Return whether a checkpoint has just been completed, so that a restart loses least."""
+        return committed <= self._newest_since[1] + FRESH_STEPS
 
     @property
     def newest(self) -> CheckpointId | None:
@@ -121,6 +136,10 @@ class MegatronSaves(Saves):
 
     def check(self, committed: int, now: float) -> list[Effect]:
         """Request a save if one is due, or if it is time to make up for a failed one."""
+        if self.are_scripts_only:
+            if self.newest != self._newest_since[0]:
+                self._newest_since = self.newest, committed
+            return []
         effects = super().check(committed, now)
         if self._failed is None or not self._failures or self.is_under_way:
             return effects

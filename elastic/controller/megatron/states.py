@@ -73,13 +73,19 @@ class MegatronStates:
         """The first step that the next plan may not load, and the reason."""
         self.corrupt = CorruptSteps(Journaled())
         """The steps that earlier leaders found to be corrupt."""
-        self.why_no_snapshots = ""
+        self.own_files = saves.own_files
+        self._why_off = ""
         """The reason that a rank has given for taking no snapshots, if any has."""
         self._off_in = 0
         """The latest generation that gave up snapshots. A later one may have the memory again."""
         self._is_memory_short = False
         self._spacing: dict[int, tuple[float, str, bool] | None] = {}
         """The latest reported spacing, under its generation. None if an earlier leader got it."""
+
+    @property
+    def why_no_snapshots(self) -> str:
+        """The reason why the ranks take no snapshots, or ""."""
+        return self._why_off or self.own_files.latest.why_no_snapshots
 
     @property
     def why_not_loaded(self) -> str:
@@ -118,8 +124,8 @@ class MegatronStates:
         if not report.why_none:
             return self._record_pace(report) if report.generation > self._off_in else []
         self._off_in = max(self._off_in, report.generation)
-        is_news = not self.why_no_snapshots
-        self.why_no_snapshots = self.why_no_snapshots or report.why_none
+        is_news = not self._why_off
+        self._why_off = self._why_off or report.why_none
         entry = NoSnapshotsEntry(
             generation=report.generation, reason=report.why_none, saves=self._saves.is_on
         )
@@ -139,7 +145,7 @@ class MegatronStates:
                 )
             )
         if report.buffers:
-            self.why_no_snapshots, self._is_memory_short = "", report.buffers < SLOTS
+            self._why_off, self._is_memory_short = "", report.buffers < SLOTS
             effects.append(
                 SnapshotCostEntry(
                     generation=generation,
@@ -153,17 +159,18 @@ class MegatronStates:
     def recall(self, journaled: Journaled) -> None:
         """Restore what earlier leaders knew about corrupt steps and snapshots."""
         self.corrupt = CorruptSteps(journaled)
+        self.own_files.recall(journaled, min(self._job.plans, default=None))
         if not (plans := self._job.plans):
             return
         for written in journaled.of(SnapshotWrittenEntry):
             if written.step >= self._rules.first_step:
                 self.writes.written.add(SnapshotId(written.generation, written.step))
         for off in journaled.of(NoSnapshotsEntry):
-            if off.generation >= min(plans):
-                self.why_no_snapshots, self._off_in = off.reason, off.generation
+            if off.generation >= min(plans) and not self.own_files.explain(off):
+                self._why_off, self._off_in = off.reason, off.generation
         for cost in journaled.of(SnapshotCostEntry):
             if cost.generation > self._off_in:
-                self.why_no_snapshots, self._is_memory_short = "", cost.buffers < SLOTS
+                self._why_off, self._is_memory_short = "", cost.buffers < SLOTS
             # The next report is news even if it says that every step has a snapshot.
             self._spacing = {cost.generation: None}
 
@@ -195,6 +202,8 @@ class MegatronStates:
             or self._is_refused(snapshot)
             or self._is_abandoned_by_start(snapshot)
             or self.why_not_loaded
+            # The one that the job has started from can reset nothing more.
+            or (self.own_files.rule_out(snapshot) and snapshot != self._rules.snapshot_on_disk)
         )
 
     def to_load(self) -> State | NoPlan:

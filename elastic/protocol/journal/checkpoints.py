@@ -3,6 +3,7 @@
 from msgspec import UNSET, UnsetType
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.own_files import OwnFiles
 
 
 class CheckpointEntry(JournalEntry, frozen=True, kw_only=True, tag="checkpoint"):
@@ -170,7 +171,7 @@ class SnapshotCostEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_c
 class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshots"):
     """The job takes no snapshots, so only Megatron's checkpoints survive a failure."""
 
-    identified_by = ("generation",)
+    identified_by = ("generation", "reason")
 
     generation: int
     """The recovery generation in which snapshots turned out to be impossible."""
@@ -178,6 +179,24 @@ class NoSnapshotsEntry(JournalEntry, frozen=True, kw_only=True, tag="no_snapshot
     """The reason why no snapshots are taken."""
     saves: bool
     """Whether the script saves checkpoints with `--save`."""
+
+
+class OwnFilesEntry(JournalEntry, frozen=True, kw_only=True, tag="own_files"):
+    """The ranks have found that the script saves files of its own, that it may, or that it does
+    not."""
+
+    identified_by = ("generation", "step", "own")
+
+    generation: int
+    """The recovery generation of the ranks."""
+    step: int
+    """The last step that they had finished."""
+    own: OwnFiles
+    """The files, and what follows from them."""
+
+    def rules_out(self, generation: int, step: int) -> bool:
+        """Return whether a snapshot is known to lack the state in these files."""
+        return self.own.lacks_in_snapshots and (generation, step) <= (self.generation, self.step)
 
 
 class SnapshotDamagedEntry(JournalEntry, frozen=True, kw_only=True, tag="snapshot_damaged"):

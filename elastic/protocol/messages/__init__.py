@@ -78,6 +78,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     InPlaceFailed,
     Left,
     Origin,
+    OwnFilesObserved,
     PhaseDone,
     Quiesced,
     RankStarted,
@@ -145,6 +146,7 @@ __all__ = [
     "NodeReport",
     "Order",
     "Origin",
+    "OwnFilesObserved",
     "PhaseDone",
     "ProbeChanged",
     "Quiesce",
@@ -191,7 +193,7 @@ __all__ = [
     "WriteSnapshot",
 ]
 
-PROTOCOL = 8
+PROTOCOL = 9
 """The protocol version. It rises with each release whose processes cannot work with those of the
 previous release, for example because of a new message type or a change in the data that workers
 exchange (`elastic.launch.upgrade`)."""

@@ -15,6 +15,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
     Finalized,
     GuestsRefused,
     InPlaceFailed,
+    OwnFilesObserved,
     PhaseDone,
     Quiesced,
     RecoveryChecked,
@@ -254,6 +255,7 @@ class WorkerStatus(msgspec.Struct, frozen=True, array_like=True):
     in_place_failed: InPlaceFailed | None = None
     trained: StepTrained | None = None
     watched: CommandWatched | None = None
+    own_files: OwnFilesObserved | None = None
 
 
 class NodeProgress(msgspec.Struct, frozen=True, tag="NodeProgress", array_like=True):

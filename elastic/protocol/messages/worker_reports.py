@@ -11,6 +11,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.requests import Relaunch
+from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import Check, StepResult, Verdict
@@ -315,6 +316,15 @@ class SnapshotInterval(msgspec.Struct, frozen=True, tag="SnapshotInterval", arra
         return self.steps, self.cause, self.avoided_overhead is not None
 
 
+class OwnFilesObserved(msgspec.Struct, frozen=True, tag="OwnFilesObserved", array_like=True):
+    """The first rank's report on the script's own files, once in each plan and at each change."""
+
+    generation: int
+    member: Member
+    step: int
+    own: OwnFiles
+
+
 class GuestsRefused(msgspec.Struct, frozen=True, tag="GuestsRefused", array_like=True):
     """A report that the model cannot run at a reduced TP degree on Megatron's loop.
 
@@ -442,6 +452,7 @@ ScriptReport = (
     | PairTested
     | ResumeChosen
     | CommandWatched
+    | OwnFilesObserved
 )
 """The reports that only workers on Megatron's loop send."""
 

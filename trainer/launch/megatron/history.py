@@ -13,7 +13,7 @@ from typing import Any
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.controller.megatron.saves import CorruptSteps, journaled_checkpoints
 from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
+from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, OwnFilesEntry
 from everstep.elastic.protocol.journal.job import FinishEntry, RestartEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import (
@@ -137,5 +137,9 @@ class History:
         ]
 
     def has_snapshot(self, snapshot: SnapshotId) -> bool:
-        """Return whether a training state snapshot is still usable: not corrupt or rolled back."""
+        """Return whether a training state snapshot is not corrupt, rolled back or incomplete."""
+        lacks_state = any(it.rules_out(*snapshot) for it in self._journaled.of(OwnFilesEntry))
+        # One from which the run has already resumed can reset nothing more.
+        if lacks_state and snapshot.step + 1 not in self._loaded:
+            return False
         return not (is_void(*snapshot, self._discarded_steps) or self._corrupt.include(*snapshot))

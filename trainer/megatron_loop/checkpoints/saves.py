@@ -10,12 +10,11 @@ import sys
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, set_aside
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
@@ -34,7 +33,6 @@ from everstep.trainer.megatron_loop.state.kept_checkpoints import (
     remove_partial_non_persistent,
     remove_repeated_non_persistent,
 )
-from everstep.trainer.megatron_loop.state.own_files import own_file
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
@@ -43,8 +41,6 @@ FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 60.0
 """The time between two attempts at a last save, which doubles."""
 TIDYING_SECONDS: Final = 30.0
 """How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
-LISTING_SECONDS: Final = 1.0
-"""How long training waits for storage to list a checkpoint. A later answer counts too."""
 MOST_REASON_CHARACTERS: Final = 500
 LATE: Final = "late"
 
@@ -71,8 +67,8 @@ class Saves:
         """The iterations of the script's saves that are neither complete nor replaced."""
         self.blocked_seconds: dict[int, float] = {}
         """The time for which each of these saves has blocked training."""
-        self.own_file: Path | None = None
-        """A file that the script has saved with a checkpoint. Only rank 0 looks for one."""
+        self.on_failure: Callable[[], None] = lambda: None
+        """Runs on all ranks when any part of a save has failed."""
         self._failed: int | None = None
         self._outcome = LOST
         """What the save of the step `_failed` has left."""
@@ -114,15 +110,19 @@ class Saves:
             is_there = self._assignment.rank == 0 and self._kept.is_newest_and_complete(step + 1)
             return bool(self._agree([SAVED] * is_there))
 
-    def look_for_own_file(self) -> None:
-        """Set `own_file` if the newest checkpoint has one."""
-        checkpoint = self._assignment.config.checkpoint
-
-        def look() -> None:
-            self.own_file = own_file(checkpoint.location, self.newest + 1) or self.own_file
-
-        if self._assignment.rank == 0 and checkpoint.is_on and self.own_file is None:
-            self._watch.interruption.wait(in_background(look, "listing"), seconds=LISTING_SECONDS)
+    def take_back(self, step: int, reason: str) -> None:
+        """Move the checkpoint of `step` aside, so that the tracker names the one before it."""
+        if self.has_failed(step):
+            return
+        self.unfinalized.remove(step)
+        assignment = self._assignment
+        with self._watch.during(Activity.SAVING):
+            if assignment.rank == 0:
+                checkpoint = CheckpointId(step, assignment.plan.generation)
+                self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
+                for folder in set_aside(assignment.config.checkpoint.location, step):
+                    self._say(f"WARNING: {folder} was set aside, because {reason}.")
+            self._agree(())
 
     def has_failed(self, step: int) -> bool:
         """Wait for asynchronous saves, and return whether the latest save of `step` failed."""
@@ -269,6 +269,7 @@ class Saves:
 
     def _record_failure(self, step: int | None, problem: str | None) -> None:
         assignment, rank = self._assignment, self._assignment.rank
+        self.on_failure()
         what, outcome = "A secondary save", LOST
         if step is not None:
             what = f"Saving iteration {step + 1}"

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -25,12 +25,14 @@ from torch import Tensor
 
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.messages import (
+    OwnFilesObserved,
     Quiesce,
     RecoveryPhase,
     SaveRequested,
     ScriptEnded,
     SnapshotRequested,
 )
+from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
@@ -54,6 +56,7 @@ from everstep.trainer.megatron_loop.checkpoints.loading import (
     move_skipped,
     prepare_load,
 )
+from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
 from everstep.trainer.megatron_loop.checkpoints.saves import Saves
 from everstep.trainer.megatron_loop.communicators import keeper
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
@@ -142,8 +145,9 @@ class Steps:
         self._own = OwnState(self.do_without_snapshots)
         resources.callback(self._own.close)
         self._next_audit = 0
-        self._must_list = True
-        """Whether the newest complete checkpoint is yet to be searched for the script's files."""
+        self._files = SaveWatch(assignment, watch, votes, self._files_observed)
+        resources.callback(self._files.close)
+        self._saves.on_failure = self._files.save_failed
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""
         if assignment.snapshots.restore is not None:
@@ -153,7 +157,8 @@ class Steps:
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
-        why = assignment.config.megatron.without_snapshots or self._check.why_no_snapshots
+        # The ranks look for a sign of trouble themselves, before the first snapshot.
+        why = assignment.config.megatron.never_snapshots or self._check.why_no_snapshots
         self._schedule.rule_out(why, reports=assignment.rank == 0)
 
     def receive(self, message: Received) -> None:
@@ -204,6 +209,7 @@ class Steps:
             if index.owes_checkpoint:
                 hooks.attach(FinishedData())
         check_load(assignment, state.iteration)
+        self._files.state_loaded(state.iteration, self._resume.values if self._resume else {})
         self._done = state.iteration - 1
         self._guests.state_loaded(state)
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESHARD))
@@ -256,7 +262,10 @@ class Steps:
         self._own.find(self._state.additions())
         why = self._state.why_incomplete()
         if not (why or self._assignment.config.megatron.stateless_saves):
-            why = audit.why_not_by_script(library.current().arguments(), self._loop.callbacks)
+            flags = library.current().arguments()
+            expected = audit.why_files_are_expected(flags, self._loop.callbacks)
+            why = expected and audit.why_not_by_script(flags, self._loop.callbacks)
+            self._files.suspicion = "" if why else expected
         if why:
             self.do_without_snapshots(why)
         # Other state appears after a warm-up, or after the overflows of float16.
@@ -264,18 +273,30 @@ class Steps:
             AUDIT_STEPS, self._done - self._assignment.plan.resume_step
         )
 
-    def _observe(self, step: int) -> None:
-        """Look at the script's files and loaders, before `step` gets a snapshot."""
-        is_stateless = self._assignment.config.megatron.stateless_saves
-        # Other ranks, later hooks and asynchronous saves may write after the step of the save.
-        if not is_stateless and (self._must_list or self._saves.newest == step):
-            self._must_list = False
-            self._saves.look_for_own_file()
-        why = audit.why_not_by_file(self._saves.own_file)
-        if not why and self._state.loaders.lacks_savable_position:
-            why = audit.why_not_by_loader(library.current().arguments())
-        if why:
-            self.do_without_snapshots(why)
+    def _observe(self, step: int, agreed: frozenset[str]) -> None:
+        """Look at the script's code, loaders and files, before `step` gets a snapshot."""
+        assert self._snapshots is not None
+        if self._snapshots.are_on or self._schedule.is_suspended:
+            if step >= self._next_audit or self._saves.newest == step:
+                self._audit()
+            lacks_position = self._state.loaders.lacks_savable_position
+            if lacks_position and (why := audit.why_not_by_loader(library.current().arguments())):
+                self.do_without_snapshots(why)
+        self._files.step_ends(step + 1, agreed)
+        if self._files.allows_snapshots:
+            self._schedule.resume()
+
+    def _files_observed(self, files: OwnFiles) -> None:
+        assignment = self._assignment
+        if assignment.config.megatron.is_trusted:
+            if files.why_no_snapshots and assignment.rank == 0:
+                self.do_without_snapshots(files.why_no_snapshots)
+            return
+        if assignment.rank == 0:
+            sender = assignment.plan.generation, assignment.spec.member
+            self._link.send(OwnFilesObserved(*sender, self._done, files))
+        if files.why_no_snapshots:
+            self._schedule.suspend()
 
     def _check_megatron(self) -> None:
         """Do without snapshots if this node's Megatron lacks what they need."""
@@ -293,7 +314,7 @@ class Steps:
         self._loop_begins()
         self._save_if_owed()
         if self._assignment.snapshots.saves_first:
-            self._secure_last_save()
+            self.loop_exits()
             self._loop.finish_saving()
             raise SystemExit
 
@@ -307,6 +328,7 @@ class Steps:
         """Start a step."""
         self._is_between_steps = False
         self._before_step()
+        self._files.step_begins(step + 1)
         self._watch.profile(step)
         self.step_began = self._assignment.spec.clock.now()
         self._guests.step_begins(step)
@@ -340,7 +362,7 @@ class Steps:
         """Report the `with` block as an evaluation, which has its own hang timeouts."""
         self._confirm_resume()
         self._evaluation_began = self._assignment.spec.clock.now()
-        with self._watch.during(Activity.VALIDATION):
+        with self._watch.during(Activity.VALIDATION), self._files.evaluating():
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
@@ -360,11 +382,17 @@ class Steps:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
             self._saves.begin(step, is_extra=self._is_own_save)
-            yield
+            with self._files.saving(step + 1, is_extra=self._is_own_save):
+                yield
         seconds = self._saves.blocked_seconds[step] = self._assignment.spec.clock.now() - began
         self._reports.add_save(seconds)
         if self._has_trained:
             self._secure_last_save()
+            self._files.finish()
+
+    def saving_non_persistent(self, step: int) -> AbstractContextManager[None]:
+        """Watch the `with` block for the script's own files."""
+        return self._files.saving(step + 1)
 
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Finish a step, and return whether training must exit early.
@@ -376,10 +404,7 @@ class Steps:
         assert self._snapshots is not None
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
-        if self._snapshots.are_on and (step >= self._next_audit or self._saves.newest == step):
-            self._audit()
-        if self._snapshots.are_on:
-            self._observe(step)
+        self._observe(step, agreed)
         if PAUSE in agreed and not (is_last or EXIT in agreed):
             # Either may turn snapshots off, and the pause then needs a checkpoint.
             self.commit_pending()
@@ -387,7 +412,9 @@ class Steps:
         needs_checkpoint = not self._snapshots.are_on or self._check.doubts_snapshots
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
-            self._save()
+            self._save_extra()
+        if is_last or PAUSE in agreed:
+            self._files.finish()
         if is_last or EXIT in agreed:
             if self._reruns.has_policy:
                 self._exchange_metrics("last step")
@@ -416,7 +443,8 @@ class Steps:
         vote = self._cast_ballot(ends_step=True)
         is_urgent = self._schedule.take_if_due(vote)
         if is_urgent and not self._snapshots.are_on:
-            if vote.result().words & {SAVE, EXIT, PAUSE} and self._saves.newest < step:
+            orders = {SAVE, EXIT, PAUSE} if self._files.allows_extra_save() else {EXIT, PAUSE}
+            if vote.result().words & orders and self._saves.newest < step:
                 # Only a checkpoint can keep this step, and there may be no time for another.
                 return self.step_ends(step, is_last)
         elif is_urgent or self._has_unreported_save(step):
@@ -484,6 +512,7 @@ class Steps:
         if self._saves.unsaved:
             values[UNSAVED] = sorted(self._saves.unsaved)
         self._own.add_to(values, tensors)
+        self._files.add_to(values)
         unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
         return SmallState(state.position, tensors, values, unreported, owes, save_seconds)
 
@@ -528,7 +557,7 @@ class Steps:
         words, request = self._schedule.ballot(ends_step=ends_step), self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
-        words += [PAUSE] * self._wants_pause
+        words += [PAUSE] * self._wants_pause + self._files.ballot()
         words += [SAVE] * self._schedule.wants_checkpoint(self._saves.newest)
         self._votes_cast += 1
         self._vote = self.votes.cast(
@@ -575,16 +604,25 @@ class Steps:
         finally:
             self._is_own_save = False
 
+    def _save_extra(self) -> None:
+        """Save, unless the checkpoint would lack files that the script's own checkpoints have."""
+        if not self._files.allows_extra_save():
+            return
+        self._save()
+        if not self._files.allows_extra_save():
+            self._saves.take_back(self._done, "the script has not saved its own files with it")
+
     def _save_if_owed(self) -> None:
         # An asynchronous save may have ended after the snapshot, and must not be overwritten.
         is_owed = self._owes_checkpoint and not self._saves.exists(self._done)
         self._owes_checkpoint = False
         if is_owed or self._assignment.snapshots.saves_first:
-            self._save()
+            self._save_extra()
 
     def loop_exits(self) -> None:
         """Secure the checkpoint with which the job exits early."""
         self._secure_last_save()
+        self._files.finish()
 
     def saver_ends(self) -> None:
         """Retry a failed save while the process that would write it still runs."""
@@ -598,7 +636,7 @@ class Steps:
         # After a snapshot of the job's last step, no step has begun.
         self._loop_begins()
         self._save_if_owed()
-        self._secure_last_save()
+        self.loop_exits()
         self._has_trained = True
 
     def _secure_last_save(self) -> None:
@@ -622,7 +660,6 @@ class Steps:
         self._exchange_metrics(f"checkpoint {newest} after vote {self._votes_cast}")
         self._report(newest, is_saved=True)
         self._saves.report_finalized()
-        self._must_list = True
 
     def _exchange_metrics(self, name: str) -> None:
         if self._vote is not None:

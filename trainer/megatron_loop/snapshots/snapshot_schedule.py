@@ -86,6 +86,8 @@ class SnapshotSchedule:
         self._objection = ""
         """The reason for which this rank votes against snapshots."""
         self._doubts: set[str] = set()
+        self.is_suspended = False
+        """Whether snapshots are off for a reason that may pass."""
 
     # Doing without snapshots.
 
@@ -112,6 +114,25 @@ class SnapshotSchedule:
         self._report_none(why)
         if self._snapshots is not None:
             self._snapshots.problem = why
+
+    def suspend(self) -> None:
+        """Take no snapshots until `resume`. All ranks must call this between the same two votes."""
+        if self._snapshots is not None and self._snapshots.are_on:
+            self._snapshots.are_on = False
+            self.is_suspended = True
+
+    def resume(self) -> None:
+        """End a suspension, if there is one. All ranks must call this, with no vote pending."""
+        if not self.is_suspended or self._why_none:
+            return
+        assert self._snapshots is not None
+        self.is_suspended = False
+        self._snapshots.start_anew(self._done())
+        slots = self._commits.most_slots
+        self._commits = Commits(self._memory.older_every, self._done())
+        self._commits.most_slots = slots
+        self._reported = None
+        self._pace.ask()
 
     def wants_checkpoint(self, newest_saved: int) -> bool:
         """Return whether to save now, because no new snapshot will replace the loaded one."""
@@ -302,6 +323,7 @@ class SnapshotSchedule:
         assert self._snapshots is not None
         if NO_SNAPSHOTS in words:
             self._snapshots.are_on = False
+            self.is_suspended = False
             self._use_slots(SLOTS)
         elif fitting := _numbers_after(BUFFERS, words):
             self._use_slots(int(min(fitting)))

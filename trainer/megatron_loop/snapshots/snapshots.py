@@ -280,6 +280,13 @@ class Snapshots:
             self._releaser.submit(self._memory.release, committed, older)
             self._releaser = self._sender
 
+    def start_anew(self, step: int) -> None:
+        """Turn snapshots on again, and free those before `step`, which no recovery may load."""
+        self.wait()
+        self._sent = {}
+        self.are_on = True
+        self._copier.submit(self._memory.release, step, None)
+
     def close(self) -> None:
         """End the background threads. From then on, nothing writes to the buffers or the agent."""
         self._is_awaited.set()

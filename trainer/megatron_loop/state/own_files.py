@@ -1,58 +1,182 @@
-"""Finds the files that a script saves with Megatron's checkpoints, whatever code writes them."""
+"""Finds the files that a script saves with Megatron's checkpoints, whatever code writes them.
+
+Linux does not tell an ordinary process who has written a file. So the ranks report what they were
+seen to write (`file_writes`), and listings of --save show what native code or a child has written
+at the same moments. Each rank may have its own file, so files go by patterns such as
+``ema/iter_0000020/rank_*.pt``.
+"""
 
 from __future__ import annotations
 
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from enum import StrEnum
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from everstep.elastic.checkpoint.megatron_tracker import folder_of, tracked_iteration
+from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
 
-SAME_SAVE_SECONDS: Final = 600
-"""A file that is this much older or newer than a checkpoint is the work of another program."""
-_STOCK: Final = re.compile(
-    r"\..*|.*\.distcp|mp_rank_[\d_]+|(metadata|integrity)\.json|run_config\.yaml|hf|tokenizer.*"
-    r"|(common|(latest_)?train_state|model_optim_rng|distrib_optim|layer_wise_optimizer_\d+)\.pt"
-    r"|train_dataloader_dprank\d+\.pt|modelopt_.*|pg_dist_.*|.*_index\.npy"
-)
-"""What Megatron-LM, Bridge and Model Optimizer write."""
-_NOTE: Final = re.compile(
-    r"_?(done|completed?|finished|ready|saved|success|uploaded|marker)(\.txt)?"
-    r"|.*\.(done|lock|log|md|md5|py|sh|sha256|tmp|ya?ml)"
-    r"|(\w+_)?(args|config|hparams|hash|commit|version)\.(json|txt)",
-    re.IGNORECASE,
-)
-_TENSORS: Final = {".pt", ".pth", ".pkl", ".npy", ".npz", ".bin", ".safetensors", ".ckpt"}
+MAX_FILES: Final = 500
+"""A folder beside the checkpoints that has more, such as a data set, is not searched again."""
+SLACK_SECONDS: Final = 2.0
+MIN_BYTES_PER_SECOND: Final = 10e6
+"""These two bound the time from the end of a save to the end of a file that came with it."""
+_ITERATION: Final = re.compile(r"(?:iter(?:ation)?|step)[_=-]?(\d+)")
+_TENSORS: Final = (".pt", ".pth", ".pkl", ".npy", ".npz", ".bin", ".safetensors", ".ckpt")
 
 
-def own_file(save: str, iteration: int) -> Path | None:
-    """Return a file that may have state of the script, unless storage fails.
+class Moment(StrEnum):
+    """When a file was written, within an iteration that saves."""
 
-    It belongs to the checkpoint of `iteration`, or to the newest one if that is 0.
-    """
-    with suppress(OSError):
-        iteration = iteration or tracked_iteration(save) or 0
+    IN_CALL = "in"
+    """Within `save_checkpoint_and_time`, which everstep also calls for an extra checkpoint."""
+    BESIDE_CALL = "beside"
+    UNRELATED = "unrelated"
+    """As a log, a copy or the result of an evaluation."""
+
+
+class Version(NamedTuple):
+    """What changes when a file is written."""
+
+    inode: int
+    size: int
+    modified: float
+    owner: int
+
+
+Listing = dict[Path, Version]
+
+
+def pattern_of(path: Path, save: Path, iteration: int) -> str:
+    """Return a file's name in `save`, with a star for each number but the iteration."""
+    name = str(path).removeprefix(f"{save}/").encode(errors="replace").decode()
+    return re.sub(r"\d+", lambda it: it[0] if int(it[0]) == iteration else "*", name)
+
+
+def has_iteration(pattern: str) -> bool:
+    """Return whether the files of a pattern are named after their iteration."""
+    return any(map(str.isdigit, pattern))
+
+
+class SaveTree:
+    """Lists the files in --save that may be state, at any depth. The methods raise OSError."""
+
+    def __init__(self, harmless: HarmlessFiles) -> None:
+        self.harmless = harmless
+        self._large: set[Path] = set()
+
+    def listing(self, iteration: int) -> Listing:
+        """List the files that a save of `iteration` may write, and so no other checkpoint."""
+        found: Listing = {}
+        for path, is_folder in self._entries(self.harmless.save, iteration):
+            files = [path]
+            if is_folder and path not in self._large:
+                files = [*islice(self._walk(path, iteration), MAX_FILES)]
+                if len(files) == MAX_FILES and not _ITERATION.search(path.name):
+                    # The folder's own time still shows that it gets new files.
+                    self._large.add(path)
+                    files = [path]
+            for file in files:
+                with suppress(FileNotFoundError, PermissionError):
+                    status = file.stat()
+                    found[file] = Version(
+                        status.st_ino, status.st_size, status.st_mtime, status.st_uid
+                    )
+        return found
+
+    def saved_with(self, iteration: int) -> set[str]:
+        """Return the patterns of the files that are as old as a checkpoint that nobody watched."""
+        save = self.harmless.save
         folder = folder_of(save, iteration)
-        inside = sorted(folder.iterdir())
-        # One rank's file tells the time, which spares storage a request for each of the others.
-        saved = next((path for path in inside if _STOCK.fullmatch(path.name)), folder)
-        for path in *inside, *folder.glob("mp_rank_00*/*"), *_beside(Path(save), iteration):
-            if not (_STOCK.fullmatch(path.name) or _NOTE.fullmatch(path.name)):
-                status = path.stat()
-                seconds = abs(status.st_mtime - saved.stat().st_mtime)
-                if (status.st_size or path.is_dir()) and seconds < SAME_SAVE_SECONDS:
-                    return path
-    return None
+        # The files of one rank tell the time, which spares storage a request for all others.
+        names = ".metadata", "metadata.json", "train_state.pt", "__0_0.distcp", "mp_rank_00*/*"
+        stock = (path for name in names for path in folder.glob(name))
+        times = [path.stat().st_mtime for path in stock if self.harmless.by_name(path)]
+        found = set()
+        for path, version in self.listing(iteration).items() if times else ():
+            pattern = pattern_of(path, save, iteration)
+            slack = SLACK_SECONDS + version.size / MIN_BYTES_PER_SECOND
+            is_earlier = version.modified < min(times) - slack and not has_iteration(pattern)
+            is_later = version.modified > max(times) + slack
+            if not (is_earlier or is_later or self.harmless.by_content(path, iteration)):
+                found.add(pattern)
+        return found
+
+    def _walk(self, folder: Path, iteration: int) -> Iterator[Path]:
+        for path, is_folder in self._entries(folder, iteration):
+            yield from self._walk(path, iteration) if is_folder else [path]
+
+    def _entries(self, folder: Path, iteration: int) -> Iterator[tuple[Path, bool]]:
+        has_checkpoints = folder in (self.harmless.save, self.harmless.non_persistent)
+        with suppress(FileNotFoundError, PermissionError), os.scandir(folder) as entries:
+            for entry in entries:
+                is_folder = entry.is_dir(follow_symlinks=False)
+                if number := _ITERATION.search(entry.name):
+                    is_checkpoint = has_checkpoints and entry.name == f"iter_{number[1]}"
+                    # A script may count its steps from 0.
+                    is_older = int(number[1]) < iteration - 1
+                    if is_older or (is_checkpoint and int(number[1]) != iteration):
+                        continue
+                if is_folder or entry.is_file(follow_symlinks=False):
+                    path = Path(entry.path)
+                    if not self.harmless.by_name(path, is_folder=is_folder):
+                        yield path, is_folder
 
 
-def _beside(save: Path, iteration: int) -> Iterator[Path]:
-    """Yield what looks like state in --save, which often has logs and data too."""
-    number = re.compile(rf"(^|[/_-]|step|iter)0*{iteration}[/_.]")
-    for path in sorted(save.iterdir()):
-        if path.suffix in _TENSORS or (path.suffix == ".json" and number.search(path.name)):
-            yield path
-        elif not re.fullmatch(r"iter_\d+|everstep", path.name):
-            tensors = (inner for inner in path.glob("*") if inner.suffix in _TENSORS)
-            yield from (inner for inner in tensors if number.search(f"{path.name}/{inner.name}"))
+class SavedFiles:
+    """The files that change with the save of `iteration`, from now on. Raises OSError.
+
+    `earlier` is a listing from after the previous save, if there is one.
+    """
+
+    def __init__(self, tree: SaveTree, iteration: int, earlier: Listing | None) -> None:
+        self._tree = tree
+        self._iteration = iteration
+        self.listing = tree.listing(iteration)
+        self._at_first = self.listing
+        self._changed: set[tuple[Path, Moment]] = set()
+        between = () if earlier is None else map(self._pattern, _changes(earlier, self.listing))
+        self._routine = {it for it in between if not (has_iteration(it) or it.endswith(_TENSORS))}
+        """The patterns of files that change without a save too, such as a status or scores."""
+
+    def look(self, moment: Moment, seen: Iterable[tuple[str, Moment]]) -> dict[str, Moment]:
+        """Return the script's files so far. Changes since the last look were made at `moment`.
+
+        `seen` has the patterns of all that the ranks were seen to write with this save.
+        """
+        listing = self._tree.listing(self._iteration)
+        self._changed |= {(path, moment) for path in _changes(self.listing, listing)}
+        self.listing = listing
+        seen = set(seen)
+        listed = {(self._pattern(path), at) for path, at in self._changed if self._counts(path)}
+        unrelated = self._routine | {name for name, at in seen if at is Moment.UNRELATED}
+        unrelated -= {name for name, at in seen if at is Moment.IN_CALL}
+        written = seen | listed
+        return {
+            name: Moment.BESIDE_CALL if (name, Moment.BESIDE_CALL) in written else Moment.IN_CALL
+            for name, _ in written
+            if name not in unrelated
+        }
+
+    def _counts(self, path: Path) -> bool:
+        harmless = self._tree.harmless
+        if path not in self.listing or harmless.by_content(path, self._iteration):
+            return False
+        # Storage may map users, so only the checkpoint shows as whom the job writes.
+        checkpoint = folder_of(harmless.save, self._iteration)
+        if path in self._at_first or not checkpoint.exists():
+            return True
+        return self.listing[path].owner in (os.geteuid(), checkpoint.stat().st_uid)
+
+    def _pattern(self, path: Path) -> str:
+        return pattern_of(path, self._tree.harmless.save, self._iteration)
+
+
+def _changes(old: Listing, new: Listing) -> list[Path]:
+    """Return the files that were written between two listings, and not merely renamed or linked."""
+    known = set(old.values())
+    return [path for path, version in new.items() if version not in known]

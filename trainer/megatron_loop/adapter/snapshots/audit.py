@@ -34,28 +34,38 @@ _SAVE_EVENTS: Final = {"on_checkpoint_save", "on_checkpoint_saved"}
 
 def why_not_at_start(args: Namespace, script: str) -> str:
     """Audit a script that has run up to `pretrain`, and may still register its state later."""
-    why = why_not_by_script(args) or why_not_by_code(args)
+    why = why_not_by_script(args) or why_not_by_code(args) or why_files_are_expected(args)
     return why if why and not _may_register(script) else ""
 
 
 def why_not_by_script(args: Namespace, callbacks: Any = None) -> str:
-    """Audit the script's wrappers of saving and loading, and its CallbackManager."""
-    if registered or not args.save:
-        return ""
-    consequence = f"so its checkpoints may keep state of its own; {_REGISTER}"
-    if wrapped := _wrapper_with_state():
-        return f"the script changes {wrapped}, {consequence}"
-    for event in _SAVE_EVENTS.intersection(callbacks.events if callbacks else ()):
-        for callback in callbacks.list_callbacks(event):
-            if place := wrappers.suspect_code(callback, event, []):
-                return f"the script has a callback {event} (see {place}), {consequence}"
+    """Audit the script's wrappers and its CallbackManager for state that no file would show."""
+    if found := _suspect_part(args, callbacks, ignores_files=True):
+        return f"{found}, so its checkpoints may keep state of its own; {_REGISTER}"
     return ""
 
 
-def why_not_by_file(file: Path | None) -> str:
-    """Judge a file that Megatron does not write, if one was found with a checkpoint."""
-    if registered or file is None:
+def why_files_are_expected(args: Namespace, callbacks: Any = None) -> str:
+    """Audit the same code for state in files. A save that adds none disproves the result."""
+    if found := _suspect_part(args, callbacks, ignores_files=False):
+        return f"{found}, and no save has shown yet that this adds no file; {_REGISTER}"
+    return ""
+
+
+def _suspect_part(args: Namespace, callbacks: Any, *, ignores_files: bool) -> str:
+    if registered or not args.save:
         return ""
+    if wrapped := _wrapper_with_state(ignores_files=ignores_files):
+        return f"the script changes {wrapped}"
+    for event in sorted(_SAVE_EVENTS.intersection(callbacks.events if callbacks else ())):
+        for callback in callbacks.list_callbacks(event):
+            if place := wrappers.suspect_code(callback, event, [], ignores_files=ignores_files):
+                return f"the script has a callback {event} (see {place})"
+    return ""
+
+
+def why_not_by_file(file: str) -> str:
+    """Explain what follows from a file that the script has saved with a checkpoint."""
     return f"{file} was saved with a checkpoint, and may keep state of the script; {_REGISTER}"
 
 
@@ -84,7 +94,7 @@ def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
         )
         in_snapshot = checkpoint_code.strings_in(_method_code(each, "state_dict"))
         entries |= _state_among(saving, loading, args) - in_snapshot
-    return _why_lacking(entries)
+    return why_lacking(entries)
 
 
 def warn_of_unsaved_state(iteration: int) -> None:
@@ -118,12 +128,13 @@ class SavedEntries:
         # A script that registers anything answers for what its own wrappers add.
         if not (registered and _wrapper_with_state()):
             audited = checkpoint_code.written_entries(_saving_code(), {})
-            if why := _why_lacking(set(map(str, entries)) - audited.keys()):
+            if why := why_lacking(set(map(str, entries)) - audited.keys()):
                 self._report(why)
         return entries
 
 
-def _why_lacking(entries: set[str]) -> str:
+def why_lacking(entries: set[str]) -> str:
+    """Judge the keys of a checkpoint."""
     for key in sorted(entries - registered.keys()):
         if not checkpoint_code.STOCK_ENTRY.fullmatch(key):
             return (
@@ -139,7 +150,7 @@ def _state_among(saving: list[ast.AST], loading: list[ast.AST], args: Namespace)
     return {key for key in written if written[key]} & checkpoint_code.strings_in(loading)
 
 
-def _wrapper_with_state() -> str:
+def _wrapper_with_state(*, ignores_files: bool = False) -> str:
     """Name a function of saving or loading to which the script may have added state, and where."""
     modules = map(sys.modules.get, (_checkpointing(), library.current().LOOP))
     megatron = [*filter(None, modules)]
@@ -147,7 +158,8 @@ def _wrapper_with_state() -> str:
         changed = filter(hooks.is_changed_by_script, (f"{_checkpointing()}:{name}", name))
         owners = [Name.parse(text).place()[0] for text in changed] + [*copies.running]
         for function in (getattr(it, name) for it in owners if hasattr(it, name)):
-            if place := wrappers.suspect_code(function, name, megatron):
+            place = wrappers.suspect_code(function, name, megatron, ignores_files=ignores_files)
+            if place:
                 return f"{name} (see {place})"
     return ""
 

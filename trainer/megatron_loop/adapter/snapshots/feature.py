@@ -8,6 +8,7 @@ from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.snapshots.audit import SavedEntries
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
+from everstep.trainer.megatron_loop.adapter.snapshots.outputs import DistributedSaves
 
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
@@ -17,6 +18,9 @@ SNAPSHOTS: Final = Feature(
         LoopStart: {"update_num_microbatches from 0.13": LoopStart.update_batch_size},
         SavedEntries: {
             "megatron.training.checkpointing:generate_state_dict from 0.13": SavedEntries.generate
+        },
+        DistributedSaves: {
+            "megatron.core.dist_checkpointing:save(sharded_state_dict)?": DistributedSaves.save
         },
     },
     uses=(

@@ -1,9 +1,9 @@
 """Reads from the source of a script's wrapper of saving or loading whether it may add state.
 
-Watching a save would not do, since the first failure may come before it. So this follows each value
-through the wrapper and its helpers, without running them. A wrapper may look at anything, in order
-to decide or to log. It is suspect as soon as a value that may be state goes anywhere else, and
-wherever its code cannot be followed.
+The first failure may come before any save can be watched, and not all state is in files. So this
+follows each value through the wrapper and its helpers, without running them. A wrapper may look at
+anything, in order to decide or to log. It is suspect as soon as a value that may be state goes
+anywhere else, and wherever its code cannot be followed.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from everstep.trainer.megatron_loop.adapter import origins
 from everstep.trainer.megatron_loop.adapter.snapshots.checkpoint_code import (
     definition_in,
     definition_of,
+    restored_arguments,
 )
 
 FUNCTIONS: Final = (
@@ -52,6 +53,15 @@ _ON_FILES: Final = re.compile(
     r"(_?io|os|posix|posixpath|genericpath|pathlib|glob|shutil|subprocess|json)\..*"
 )
 """The functions that can write only what they are given."""
+_WATCHED: Final = re.compile(
+    r"(_?io|genericpath|posixpath|pathlib|glob|shutil|json|_?pickle|yaml)\..*|numpy.*\.savez?"
+    r"|(os|posix)\.(listdir|scandir|walk|stat|makedirs|mkdir|remove|rename|replace)"
+    r"|torch\.serialization\.save|builtins\.print"
+)
+"""The functions whose files a watched save shows, even outside --save."""
+_WATCHED_METHOD: Final = re.compile(
+    r"write(_text|_bytes)?|flush|close|mkdir|touch|exists|is_(file|dir)|iterdir|glob|state_dict"
+)
 _LOOKING: Final = re.compile(
     r"debug|info|warning|error|exception|log|add_scalar|get|keys|values|items?|format|join"
     r"|[lr]?(split|strip|just)|(starts|ends)with|lower|upper|now|strftime|total_seconds"
@@ -85,12 +95,15 @@ class _Suspect(Exception):
     """Raised with the place of code that may keep state, or without it if a caller knows it."""
 
 
-def suspect_code(function: object, name: str, megatron: Sequence[ModuleType]) -> str:
+def suspect_code(
+    function: object, name: str, megatron: Sequence[ModuleType], *, ignores_files: bool = False
+) -> str:
     """Say where the script's version of `name` may add state, or return "" if it adds none.
 
-    `megatron` has the modules with Megatron's own `FUNCTIONS`.
+    `megatron` has the modules with Megatron's own `FUNCTIONS`. With `ignores_files`, only what a
+    watched save would not show counts.
     """
-    calls = _Calls(name == "load_checkpoint", megatron)
+    calls = _Calls(name == "load_checkpoint", megatron, ignores_files)
     nodes = ast.walk(calls.original(name) or ast.Pass())
     first = next((it.arg for it in nodes if isinstance(it, ast.arg)), "")
     try:
@@ -122,6 +135,7 @@ class _Calls:
 
     is_load: bool
     megatron: Sequence[ModuleType]
+    ignores_files: bool
     depth: int = 0
     is_logging: bool = False
     """Whether this is within a script's function for logging, which may keep its own notes."""
@@ -151,6 +165,8 @@ class _Calls:
             return _MEGATRONS
         if _PLAIN_RESULT.fullmatch(name) and "file" not in named:
             return _made_of(values)
+        if self.ignores_files and _WATCHED.fullmatch(name):
+            return _STATE if self.is_load else _made_of(values)
         if _ON_FILES.fullmatch(name) or name == "builtins.print":
             return self.use_files(values)
         if re.fullmatch(r"megatron\..*\.get_\w+", name):
@@ -204,11 +220,21 @@ class _Body:
         """The code that a copy of Megatron's function may have without being judged for it."""
 
     def run(self, given: list[_Value], named: dict[str, _Value], rest: _Value | None) -> _Value:
+        if self._stock and self._calls.ignores_files:
+            return self._run_as_fork(_either(*given, *named.values(), rest or _PLAIN))
         self._bind(given, named, rest)
         if isinstance(self._definition, ast.Lambda):
             return self._value(self._definition.body)
         self._values(self._definition.body)
         return self._result
+
+    def _run_as_fork(self, given: _Value) -> _Value:
+        """Accept an edited copy, whose files and whose keys in the checkpoint a save will show."""
+        original = self._calls.original(self._function.__code__.co_name)
+        assert original is not None
+        _require(given.kind is not _Kind.STATE)
+        _require(restored_arguments([self._definition]) <= restored_arguments([original]))
+        return _MEGATRONS
 
     def _bind(self, given: list[_Value], named: dict[str, _Value], rest: _Value | None) -> None:
         parameters = inspect.signature(self._function, follow_wrapped=False).parameters
@@ -380,6 +406,8 @@ class _Body:
             function.known, owner := self._value(node.func.value)
         ):
             if _LOOKING.fullmatch(node.func.attr):
+                return _made_of([owner, *values])
+            if self._calls.ignores_files and _WATCHED_METHOD.fullmatch(node.func.attr):
                 return _made_of([owner, *values])
             if not owner.kind or node.func.attr == "append":
                 return self._calls.use_files(values)

@@ -84,6 +84,9 @@ class Listener(Protocol):
     def saving(self, step: int) -> AbstractContextManager[None]:
         """Return the context for a checkpoint save, or for the start of an asynchronous one."""
 
+    def saving_non_persistent(self, step: int) -> AbstractContextManager[None]:
+        """Return the context for the save of a non-persistent checkpoint."""
+
     def step_ends(self, step: int, is_last: bool) -> bool:
         """Run at the very end of a step, and return whether Megatron should exit."""
 
@@ -255,9 +258,9 @@ class TrainingLoop(ABC):
         return result
 
     def save_checkpoint(self, call: Call) -> Any:
-        if call.arguments.get("non_persistent_ckpt"):
-            return call()
-        with self._listener.saving(self._library.iteration(call) - 1):
+        is_persistent = not call.arguments.get("non_persistent_ckpt")
+        saving = self._listener.saving if is_persistent else self._listener.saving_non_persistent
+        with saving(self._library.iteration(call) - 1):
             return call()
 
     def end_step(self, call: Call) -> bool:

@@ -1,0 +1,52 @@
+"""Where a job's flags make Megatron write, and what it hands to a distributed checkpoint."""
+
+from __future__ import annotations
+
+import os
+from argparse import Namespace
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
+from everstep.elastic.run_files.run_dir import PARTS
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
+
+_FLAGS: Final = (
+    "config_logger_dir",
+    "data_cache_path",
+    "logits_save_dir",
+    "memory_snapshot_path",
+    "non_persistent_local_ckpt_dir",
+    "result_rejected_tracker_filename",
+    "tensorboard_dir",
+    "wandb_save_dir",
+)
+_VARIABLES: Final = ("CUDA_CACHE_PATH", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+
+
+def harmless_files(location: str, flags: Namespace, run_dir: Path) -> HarmlessFiles:
+    """Describe what Megatron, its libraries and everstep write beside the checkpoints."""
+    save = Path(location).resolve()
+    named = [run_dir, *(run_dir / name for name in PARTS)]
+    named += filter(None, (getattr(flags, name, None) for name in _FLAGS))
+    named += map(Path, filter(None, map(os.environ.get, _VARIABLES)))
+    resolved = (Path(path).resolve() for path in named)
+    non_persistent = getattr(flags, "non_persistent_global_ckpt_dir", None)
+    return HarmlessFiles(
+        save,
+        Path(non_persistent).resolve() if non_persistent else save / NON_PERSISTENT,
+        [path for path in resolved if not save.is_relative_to(path)],
+    )
+
+
+class DistributedSaves:
+    """The hook that shows each saved state dict, even if a copy of Megatron's code has built it."""
+
+    def __init__(self, show: Callable[[object], None]) -> None:
+        self._show = show
+
+    def save(self, call: Call) -> Any:
+        self._show(call.arguments["sharded_state_dict"])
+        return call()

@@ -1,0 +1,90 @@
+"""The files in --save that are known to hold no state of the script. Any other file may."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from everstep.elastic.checkpoint.megatron_tracker import folder_of
+
+MAX_MARKER_BYTES: Final = 4096
+SAMPLES: Final = 16
+SAMPLE_BYTES: Final = 65536
+"""A large file is compared with the checkpoint's in so many pieces of this size."""
+
+_IN_CHECKPOINT: Final = re.compile(
+    r"iter_\d+/(__\d+_\d+\.distcp|\.metadata(\.\w+)?|(metadata|integrity)\.json|run_config\.yaml"
+    r"|(common|train_state)\.pt|mp_rank_[\d_]+/(model_optim_rng|distrib_optim)\.pt"
+    r"|(hf|tokenizer)(/.*)?|modelopt_.*)"
+)
+"""What Megatron-LM, Bridge and Model Optimizer write. Elsewhere, these may hold a second model."""
+_BESIDE_CHECKPOINTS: Final = re.compile(
+    r"latest_(checkpointed_iteration\.txt|train_state\.pt|wandb_artifact_path\.txt).*"
+    r"|progress\.txt|ft_state\.json|[\w.-]+\.owner.*|everstep(/.*)?|tokens_per_expert(/.*)?"
+    r"|(activations|[dw]grads|params)/iter_\d+/mp_rank_[\d_]+\.pth|iter_\d+\.(tar(\.\w+)?|tgz|zip)"
+)
+_FILE: Final = re.compile(
+    r"(train_dataloader_dprank|layer_wise_optimizer_)\d+\.pt|pg_dist_.*|\.nfs\w+"
+    r"|[0-9a-f]{32}-\w+-.*|.*tfevents.*|.*\.(log(\.\d+)?|out|err|png|svg|md|py|sh|md5|sha256)"
+    r"|(MD5|SHA\d+)SUMS|((model|run|train|training)_)?(args|config|hparams)\.(json|txt|ya?ml)"
+)
+"""Megatron's files that may be anywhere, and logs, curves, checksums, code and the job's flags."""
+_FOLDER: Final = re.compile(
+    r"(\w+[_-])?(logs?|cache)|tensorboard|wandb|mlruns|(torch_)?profiles?|\.cache|__pycache__"
+)
+_MARKER: Final = re.compile(
+    r"[._]?(done|completed?|finished|ready|saved|success|uploaded|marker|latest)(\.txt)?"
+    r"|.*\.(done|lock)|(\w+_)?(hash|commit|version)\.(json|txt)",
+    re.IGNORECASE,
+)
+
+
+@dataclass(frozen=True)
+class HarmlessFiles:
+    """Tells which of a job's files a resume cannot need. All paths are absolute."""
+
+    save: Path
+    non_persistent: Path
+    outputs: Collection[Path] = ()
+    """The files and folders that are set aside for something else, such as --tensorboard-dir."""
+
+    def by_name(self, path: Path, *, is_folder: bool = False) -> bool:
+        """Return whether a file, or all within a folder, is harmless wherever it came from."""
+        home = self.non_persistent if path.is_relative_to(self.non_persistent) else self.save
+        name = str(path).removeprefix(f"{home}/")
+        if _IN_CHECKPOINT.fullmatch(name) or _BESIDE_CHECKPOINTS.fullmatch(name):
+            return True
+        folders = name.split("/")
+        if not is_folder and _FILE.fullmatch(folders.pop()):
+            return True
+        return any(map(_FOLDER.fullmatch, folders)) or any(map(path.is_relative_to, self.outputs))
+
+    def by_content(self, path: Path, iteration: int) -> bool:
+        """Return whether a file is gone, a marker, or a copy of a file of the new checkpoint."""
+        try:
+            size = path.stat().st_size
+        except (FileNotFoundError, NotADirectoryError):
+            return True
+        if not size or (size <= MAX_MARKER_BYTES and _MARKER.fullmatch(path.name)):
+            return True
+        checkpoint = folder_of(self.save, iteration)
+        originals = checkpoint / path.name, checkpoint / path.parent.name / path.name
+        originals_of_megatron = filter(self.by_name, (*originals, self.save / path.name))
+        return any(_begins_alike(path, original, size) for original in originals_of_megatron)
+
+
+def _begins_alike(copy: Path, original: Path, size: int) -> bool:
+    """Compare the first `size` bytes, since the copy may still be growing."""
+    with suppress(OSError), original.open("rb") as expected, copy.open("rb") as found:
+        for start in range(0, size, max(SAMPLE_BYTES, size // SAMPLES)):
+            length = min(SAMPLE_BYTES, size - start)
+            expected.seek(start)
+            found.seek(start)
+            if expected.read(length) != found.read(length):
+                return False
+        return True
+    return False
