@@ -15,8 +15,12 @@ TP2 = "--tensor-model-parallel-size 2"
 NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
 # The emulator cannot share a GPU's memory with another process.
 ASYNCHRONOUS = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
+FORK = {"habits": "is_a_fork_with_own_files", "snapshots": False}
 
 IN_CI = {
+    "a fork's loop saves a file through native code": scenario(
+        Start(at={5: "kill", 6: "cancel"}), Start(), flags="--fork 7 --save-interval 4 --train-iters 12", **FORK
+    ),
     "cleanup code in a dry run and a recovery": scenario(
         Start(at={6: "kill"}, dry_run=True),
         habits="makes_a_gloo_group has_an_exit_handler uploads_in_a_thread cleans_up_in_finally",
@@ -267,6 +271,20 @@ LAYOUTS = {
 }
 
 OWN_STATE = {
+    "a fork's save has a child write a file": scenario(
+        Start(at={6: "cancel"}),
+        Start(),
+        flags="--fork 2 --save-interval 5 --train-iters 12",
+        ranks=2,
+        intended="more_is_saved",
+        **FORK,
+    ),
+    "a copy of the saving code gets snapshots after a save": scenario(
+        Start(at={8: "kill"}),
+        habits="has_a_copy_of_the_saving_code",
+        flags="--save-interval 3",
+        says="(?s)no save has shown.*added no file",
+    ),
     "an external loader through a kill": scenario(KILLED, habits="has_an_external_loader"),
     "a loader that only saves through a cancel and a kill": scenario(
         CANCELLED,

@@ -7,7 +7,7 @@ differently, none does: the scenario names the `equivalent` start under torchrun
 
 import re
 
-TRAINING = {"samples", "weights", "evaluated samples", "evaluated weights", "log", "curve"}
+TRAINING = {"samples", "weights", "evaluated samples", "evaluated weights", "log", "curve", "own state"}
 
 
 def own_files(it):
@@ -45,6 +45,10 @@ def more_is_saved(it):
         return is_at_a_stop and it.is_later
     if (it.kind, it.name) == ("file", "loader"):
         return is_at_a_stop and it.theirs is None
+    if it.kind == "own file" and it.ours:
+        saved = it.ours["iteration"]
+        is_newer = it.theirs is None or saved > it.theirs["iteration"]
+        return is_newer and (is_at_a_stop or saved in it.saved_at_stops.values())
     if it.kind == "file":
         return is_at_a_stop and it.name == "table" and it.ours.startswith(it.theirs)
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None

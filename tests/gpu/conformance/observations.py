@@ -35,7 +35,15 @@ def observe(exit_codes, job, records):
     seen |= Counter(("handler", name) for name in _lines(records[-1] / "handlers"))
     replaced = re.findall(REPLACED, "".join(map(output_of, records)))
     seen["substitutes", ""] = {int(lost): int(substitute) for lost, substitute in replaced}
-    return seen | _files(job)
+    seen |= _files(job)
+    for name in {name for record in records for name in _lines(record / "own-files")}:
+        for part in name, *map(str, Path(name).parents[:-2]):
+            seen.pop(("file", part), None)
+            if seen.get(("checkpoint", part)) == UNLOADABLE and part.count("/") > 1:
+                del seen["checkpoint", part]
+        if (job / name).exists():
+            seen["own file", name] = json.loads((job / name).read_text())
+    return seen
 
 
 def _passes(record):
@@ -44,6 +52,8 @@ def _passes(record):
         prefix = "" if is_training else "evaluated "
         seen.setdefault((f"{prefix}samples", iteration), set()).add(sample)
         seen.setdefault((f"{prefix}weights", iteration), {})[shard] = weights
+    for iteration, rank, state in _lines(record / "own-state"):
+        seen.setdefault(("own state", iteration), {})[rank] = state
     return seen
 
 

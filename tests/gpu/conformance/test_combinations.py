@@ -5,12 +5,14 @@ from random import Random
 
 import pytest
 
-from tests.gpu.conformance.catalog import NO_DROPOUT, ROLLING, TP2
+from tests.gpu.conformance.catalog import FORK, NO_DROPOUT, ROLLING, TP2
 from tests.gpu.conformance.comparison import check
 from tests.gpu.conformance.edits import go_back_to
 from tests.gpu.conformance.scenario import Start, scenario
 
-SEEDS = 100
+SEEDS = 140
+FORK_SEEDS = range(122, SEEDS)
+"""Each writer of the fork's files comes twice at each place in the loop."""
 HABITS = (
     "cleans_up_in_finally",
     "trains_in_a_with_block",
@@ -39,7 +41,7 @@ def combination(seed):
     random = Random(seed)
     kinds = [on_one_layout, with_an_external_loader, with_a_lost_gpu, with_other_sizes, on_bridge]
     (kind,) = random.choices(kinds, [8, 3, 3, 4, 2])
-    chosen = kind(random)
+    chosen = on_a_fork(random, seed) if seed in FORK_SEEDS else kind(random)
     habits = random.sample(HABITS, random.randint(1, 3))
     if not chosen.bridge:
         habits += [each for each in MEGATRON_LM_HABITS if random.random() < 0.3]
@@ -58,6 +60,11 @@ def on_one_layout(random):
     if "ranks" in layout and random.random() < 0.5:
         flags += f" {TP2}"
     return scenario(*random_history(random), flags=flags, **layout)
+
+
+def on_a_fork(random, seed):
+    flags = f"--fork {seed}"
+    return scenario(*random_history(random), flags=flags, ranks=random.randint(1, 2), **FORK)
 
 
 def on_bridge(random):

@@ -148,6 +148,7 @@ class Steps:
         self._files = SaveWatch(assignment, watch, votes, self._files_observed)
         resources.callback(self._files.close)
         self._saves.on_failure = self._files.save_failed
+        self._has_awaited_files = False
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""
         if assignment.snapshots.restore is not None:
@@ -405,6 +406,8 @@ class Steps:
         self._watch.show(Activity.VOTE)
         agreed = self._count_vote()
         self._observe(step, agreed)
+        if agreed & {PAUSE, EXIT} and self._awaits_own_files(step):
+            agreed -= {PAUSE, EXIT}
         if PAUSE in agreed and not (is_last or EXIT in agreed):
             # Either may turn snapshots off, and the pause then needs a checkpoint.
             self.commit_pending()
@@ -443,8 +446,8 @@ class Steps:
         vote = self._cast_ballot(ends_step=True)
         is_urgent = self._schedule.take_if_due(vote)
         if is_urgent and not self._snapshots.are_on:
-            orders = {SAVE, EXIT, PAUSE} if self._files.allows_extra_save() else {EXIT, PAUSE}
-            if vote.result().words & orders and self._saves.newest < step:
+            is_unsaved = self._saves.newest < step and self._files.allows_extra_save()
+            if vote.result().words & {SAVE, EXIT, PAUSE} and is_unsaved:
                 # Only a checkpoint can keep this step, and there may be no time for another.
                 return self.step_ends(step, is_last)
         elif is_urgent or self._has_unreported_save(step):
@@ -455,6 +458,14 @@ class Steps:
             self.commit_pending()
         self._is_between_steps = True
         return False
+
+    def _awaits_own_files(self, step: int) -> bool:
+        """Return True once if the rest of the loop's body may still write files for its save."""
+        is_saved = step in (self._saves.newest, self._saves.newest_non_persistent)
+        if self._has_awaited_files or not is_saved or self._files.allows_extra_save():
+            return False
+        self._has_awaited_files = True
+        return True
 
     # Snapshots and votes.
 

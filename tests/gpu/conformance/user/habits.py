@@ -387,3 +387,25 @@ def edits_its_container(train):
     sys.argv += ["--save", "unused", "--load", "unused"]
     argument_utils.pretrain_cfg_container_from_args = edited
     train()
+
+
+def is_a_fork_with_own_files(train):
+    import_module("fork").use()
+    train()
+
+
+def has_a_copy_of_the_saving_code(train):
+    """The copy also lists the checkpoints."""
+    from megatron.training import checkpointing, training
+
+    own = """
+    print_rank_0(len(os.listdir(save_dir)))
+    maybe_save_dataloader_state("""
+    source = inspect.getsource(checkpointing.save_checkpoint)
+    file = probe.RECORD / f"saving_{os.getpid()}.py"
+    source = source.replace("\n    maybe_save_dataloader_state(", own)
+    file.write_text(source)
+    copy = vars(checkpointing) | {"__name__": "saving"}
+    exec(compile(source, file, "exec"), copy)
+    training.save_checkpoint = copy["save_checkpoint"]
+    train()

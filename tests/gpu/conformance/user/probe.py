@@ -22,7 +22,7 @@ def rank():
 
 
 def ran(handler):
-    _append("handlers", f"{handler} on rank {rank()}")
+    append("handlers", f"{handler} on rank {rank()}")
 
 
 def watched(iterator, model, finished):
@@ -33,7 +33,7 @@ def watched(iterator, model, finished):
     batch = next(iterator)
     shard = f"{mpu.get_pipeline_model_parallel_rank()}.{mpu.get_tensor_model_parallel_rank()}"
     weights = torch.cat([each.detach().flatten().float() for each in model.parameters()])
-    _append("passes", [model.training, iteration, _sum(batch["tokens"]), shard, _sum(weights)])
+    append("passes", [model.training, iteration, _sum(batch["tokens"]), shard, _sum(weights)])
     yield batch
 
 
@@ -41,6 +41,6 @@ def _sum(tensor):
     return zlib.crc32(tensor.cpu().numpy().tobytes())
 
 
-def _append(name, value):
+def append(name, value):
     with (RECORD / name).open("a") as file:
         file.write(json.dumps(value) + "\n")
