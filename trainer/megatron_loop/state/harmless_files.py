@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of
+from everstep.elastic.run_files.ownership import RUN
 
 MAX_MARKER_BYTES: Final = 4096
 SAMPLES: Final = 16
@@ -27,6 +28,7 @@ _BESIDE_CHECKPOINTS: Final = re.compile(
     r"|progress\.txt|ft_state\.json|[\w.-]+\.owner.*|everstep(/.*)?|tokens_per_expert(/.*)?"
     r"|(activations|[dw]grads|params)/iter_\d+/mp_rank_[\d_]+\.pth|iter_\d+\.(tar(\.\w+)?|tgz|zip)"
 )
+_IN_RUN_DIR: Final = re.compile(rf"\.?({'|'.join(RUN)}|allocations|requests)([./].*)?")
 _FILE: Final = re.compile(
     r"(train_dataloader_dprank|layer_wise_optimizer_)\d+\.pt|pg_dist_.*|\.nfs\w+"
     r"|[0-9a-f]{32}-\w+-.*|.*tfevents.*|.*\.(log(\.\d+)?|out|err|png|svg|md|py|sh|md5|sha256)"
@@ -51,12 +53,16 @@ class HarmlessFiles:
     non_persistent: Path
     outputs: Collection[Path] = ()
     """The files and folders that are set aside for something else, such as --tensorboard-dir."""
+    is_run_dir: bool = False
+    """Whether --save is the run directory too."""
 
     def by_name(self, path: Path, *, is_folder: bool = False) -> bool:
         """Return whether a file, or all within a folder, is harmless wherever it came from."""
         home = self.non_persistent if path.is_relative_to(self.non_persistent) else self.save
         name = str(path).removeprefix(f"{home}/")
         if _IN_CHECKPOINT.fullmatch(name) or _BESIDE_CHECKPOINTS.fullmatch(name):
+            return True
+        if self.is_run_dir and _IN_RUN_DIR.fullmatch(name):
             return True
         folders = name.split("/")
         if not is_folder and _FILE.fullmatch(folders.pop()):

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
-from everstep.elastic.run_files.run_dir import PARTS
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
 
@@ -29,7 +28,7 @@ _VARIABLES: Final = ("CUDA_CACHE_PATH", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR", "T
 def harmless_files(location: str, flags: Namespace, run_dir: Path) -> HarmlessFiles:
     """Describe what Megatron, its libraries and everstep write beside the checkpoints."""
     save = Path(location).resolve()
-    named = [run_dir, *(run_dir / name for name in PARTS)]
+    named = [run_dir]
     named += filter(None, (getattr(flags, name, None) for name in _FLAGS))
     named += map(Path, filter(None, map(os.environ.get, _VARIABLES)))
     resolved = (Path(path).resolve() for path in named)
@@ -38,6 +37,7 @@ def harmless_files(location: str, flags: Namespace, run_dir: Path) -> HarmlessFi
         save,
         Path(non_persistent).resolve() if non_persistent else save / NON_PERSISTENT,
         [path for path in resolved if not save.is_relative_to(path)],
+        is_run_dir=run_dir.resolve() == save,
     )
 
 
