@@ -3,7 +3,9 @@
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from everstep.trainer.cli.main import app
 from tests.gpu.megatron_loop.jobs import TINY, check_same_bits, kill, run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL
@@ -97,3 +99,70 @@ def test_a_file_in_a_checkpoint_costs_the_snapshots_unless_declared(tmp_path, is
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert ("average.pt was saved with a checkpoint" in job.run.output) != is_declared
     assert (job.entries("plan")[-1]["state_source"] == "checkpoint") != is_declared
+
+
+def run_edited(folder, old, new, *flags, **options):
+    script = folder / "train.py"
+    script.write_text(SAVES_A_FILE.replace(old, new))
+    return run_job(folder, *TINY, *flags, script=script, **options)
+
+
+@pytest.mark.chaos
+def test_a_failure_before_the_first_save_says_which_state_was_reset(tmp_path):
+    faults = [kill(4, "optimizer", heal_at_step=0)]
+    job = run_edited(tmp_path, "2", "6", f"{SAVES} 6 --train-iters 8", gpus=1, faults=faults)
+    resumed = job.entries("plan")[-1]["resume_step"]
+    status = CliRunner().invoke(app, ["status", str(tmp_path / "run")]).output
+    for text in job.run.output, " ".join(status.split()):
+        assert f"average.pt was reset after iteration {resumed}" in text
+
+
+@pytest.mark.chaos
+def test_snapshots_return_after_a_single_file_of_an_unknown_writer(stock, tmp_path):
+    flags = *TINY, "--train-iters 10"
+    job = run_edited(
+        tmp_path,
+        'torch.save(torch.ones(1), "saved/iter_0000002/average.pt")',
+        'pass\n    if args[3] == 3:\n        torch.os.system("echo 1 > saved/scores.json")',
+        f"{SAVES} 3 --train-iters 10",
+        gpus=1,
+        nodes=2,
+        faults=[kill(8, "optimizer", heal_at_step=0)],
+    )
+    assert [bool(each["own"]["files"]) for each in job.entries("own_files")] == [True, False]
+    assert job.entries("plan")[1]["snapshot"] is not None
+    check_same_bits(job, stock(*flags, world=2))
+
+
+SAVES_A_FILE_ONLY_REGULARLY = f"""
+import runpy, torch
+from megatron.training import checkpointing
+
+def save(iterator, iteration, *args, **named):
+    if iteration % 4 == 0:
+        torch.save(torch.ones(1), f"saved/average_{{iteration}}.pt")
+
+checkpointing.maybe_save_dataloader_state = save
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
+
+
+def save_and_exit_after_iteration_6():
+    from everstep.trainer.megatron_loop.rank.steps import EXIT, Steps
+
+    def count_vote(self, plain=Steps._count_vote):
+        return plain(self) | {EXIT} if self._done == 5 else plain(self)
+
+    Steps._count_vote = count_vote
+
+
+@pytest.mark.chaos
+def test_an_extra_checkpoint_that_turns_out_to_lack_a_file_is_set_aside(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(SAVES_A_FILE_ONLY_REGULARLY)
+    flags = *TINY, f"{SAVES} 4 --train-iters 8"
+    job = run_job(tmp_path, *flags, gpus=1, script=script, patches=[save_and_exit_after_iteration_6])
+    assert (tmp_path / "saved/everstep/skipped/iter_0000006").exists(), job.run.output
+    job = run_job(tmp_path, *flags, gpus=1, script=script)
+    assert job.entries("plan")[-1]["resume_step"] == 4
+    assert job.run.summary["outcome"] == "completed"

@@ -46,6 +46,7 @@ from everstep.elastic.protocol.messages import (
     Failed,
     Fence,
     GuestsRefused,
+    OwnFilesObserved,
     InPlaceFailed,
     LeaderAlive,
     Origin,
@@ -65,6 +66,7 @@ from everstep.elastic.protocol.messages import (
     WholePlan,
     WriteSnapshot,
 )
+from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange
@@ -130,6 +132,11 @@ def _latest(stage: MegatronStage, kind: type) -> Any:
 
 def _guests_refused(generation: int, member: Member, reason: str) -> GuestsRefused:
     return GuestsRefused(generation, member, reason, cause_in(reason))
+
+
+def _own_file(generation: int, member: Member, step: int) -> OwnFilesObserved:
+    own = OwnFiles(files=("ema",), why_no_snapshots="ema was saved", lacks_in_extra_saves=True)
+    return OwnFilesObserved(generation, member, step, own)
 
 
 def _report(stage: MegatronStage, members: Iterable[Member], *fields: Any, kind: Any) -> None:
@@ -415,6 +422,7 @@ COMMANDS: Mapping[str, Callable[..., object]] = {
     ),
     "{RANKS} loses a connection: {TEXT}": partial(_report, kind=ConnectionLost),
     "{RANKS} fails in place: {TEXT}": partial(_report, kind=InPlaceFailed),
+    "{RANKS} finds a file of the script's loop in step {STEP}": partial(_report, kind=_own_file),
     "{RANKS} refuses guests: {TEXT}": partial(_report, kind=_guests_refused),
     "in step {STEP} the ranks wait for each other": _deadlock,
     "in step {STEP} the ranks wait for {RANKS}": _deadlock,

@@ -54,9 +54,9 @@ def judge(tmp_path, monkeypatch):
         exec(compile(source, file, "exec"), vars(module))
         return module
 
-    def judge(name, source):
+    def judge(name, source, **options):
         script = load("script", f"{SCRIPT}plain = {name}\n{source}\n")
-        return suspect_code(getattr(script, name), name, [megatron])
+        return suspect_code(getattr(script, name), name, [megatron], **options)
 
     monkeypatch.setitem(sys.modules, "megatron.fork", megatron := load("megatron.fork", MEGATRON))
     return judge
@@ -142,6 +142,27 @@ def test_a_wrapper_without_state_is_accepted(judge, wrapper):
 )
 def test_a_wrapper_that_may_keep_state_is_suspect(judge, wrapper):
     assert judge(*wrapper)
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "is_about_files"),
+    [
+        (saving("write(seen)"), True),
+        (saving("with open('file', 'w') as file: json.dump({'seen': seen}, file)"), True),
+        (loading("print(os.listdir(get_args().load))"), True),
+        (("save_checkpoint", f"{SAVE}    average.export(name)"), True),
+        (saving("write(seen); get_args().seen = seen"), False),
+        (saving("named['extra'] = average"), False),
+        (saving("subprocess.run(['upload', str(seen)])"), False),
+        (saving("import not_yet_imported; not_yet_imported.save()"), False),
+        (loading("average.value = Path('average').read_text()"), False),
+        (loading("if os.path.exists('marker'): advance()"), False),
+    ],
+    ids=str,
+)
+def test_only_a_suspicion_about_files_is_left_to_a_watched_save(judge, wrapper, is_about_files):
+    assert judge(*wrapper)
+    assert bool(judge(*wrapper, ignores_files=True)) != is_about_files
 
 
 def test_the_finding_names_the_line_that_keeps_the_state(judge):

@@ -1,0 +1,316 @@
+"""A save's files are judged by who writes them and when. One rank plays Megatron's loop here."""
+
+import os
+import shutil
+import subprocess
+import sys
+import threading
+from argparse import Namespace
+from concurrent.futures import Future
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from everstep.elastic.protocol.own_files import OwnFiles
+from everstep.trainer.config.megatron import MegatronConfig
+from everstep.trainer.megatron_loop.adapter import hooks, library
+from everstep.trainer.megatron_loop.base.interruption import Interruption
+from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
+from everstep.trainer.megatron_loop.state.own_files import MAX_FILES
+from everstep.trainer.script.registered_state import registered
+
+STOCK = """.metadata __0_0.distcp common.pt metadata.json run_config.yaml train_state.pt
+tokenizer/vocab.json hf/config.json mp_rank_00/distrib_optim.pt ../latest_train_state.pt
+../progress.txt ../energon/iter_{:07}/mp_rank_00/train_dataloader_dprank000.pt
+../latest_checkpointed_iteration.txt"""
+
+
+def with_python(path, text):
+    path.write_text(text)
+
+
+def with_torch(path, text):
+    torch.save(text, path)
+
+
+def with_a_program(path, text):
+    subprocess.run(["sh", "-c", 'printf %s "$1" > "$0"', path, text], check=True)
+
+
+def appending(path, text):
+    with path.open("a") as file:
+        file.write(text)
+
+
+def writes(name, writer=with_python):
+    def write(iteration):
+        path = Path("saved", name.format(iteration))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        writer(path, name * iteration)
+
+    return write
+
+
+def nothing(_iteration):
+    pass
+
+
+class Loop:
+    """Saves every fifth iteration. Its methods take what else happens at each moment."""
+
+    def __init__(self, iteration=0, snapshot=None, **settings):
+        checkpoint = SimpleNamespace(is_on=True, location=str(Path("saved").absolute()))
+        assignment = SimpleNamespace(
+            rank=0,
+            config=SimpleNamespace(checkpoint=checkpoint, megatron=MegatronConfig(**settings)),
+            snapshots=SimpleNamespace(holders=snapshot is not None, restore=snapshot),
+            plan=SimpleNamespace(checkpoint=None),
+            logs=Path("saved/run/logs"),
+        )
+        watch = SimpleNamespace(during=nullcontext, interruption=Interruption())
+        self.iteration = iteration
+        self.votes = 0
+        self.verdicts = []
+        self.entries = {"checkpoint_version": 3, "model": 1}
+        self.watch = SaveWatch(assignment, watch, self, self.verdicts.append)
+        self.watch.state_loaded(iteration, snapshot or {})
+
+    def cast(self, _name, words):
+        self.votes += 1
+        vote = Future()
+        vote.set_result(SimpleNamespace(words=frozenset(words)))
+        return vote
+
+    def train(self, last, inside=nothing, before=nothing, after=nothing, always=nothing):
+        for iteration in range(self.iteration + 1, last + 1):
+            self.iteration = iteration
+            agreed = self.watch.ballot()
+            self.watch.step_begins(iteration)
+            always(iteration)
+            if iteration % 5 == 0:
+                before(iteration)
+                self.save(inside)
+            self.watch.step_ends(iteration, agreed)
+            if iteration % 5 == 0:
+                after(iteration)
+            for thread in threading.enumerate():
+                if thread.name == "listing":
+                    thread.join()
+        return self.verdicts[-1] if self.verdicts else None
+
+    def save(self, inside=nothing, **options):
+        with self.watch.saving(self.iteration, **options):
+            folder = f"iter_{self.iteration:07}"
+            for name in STOCK.split():
+                writes(f"{folder}/{name}")(self.iteration)
+            torch.save(self.entries, f"saved/{folder}/mp_rank_00/model_optim_rng.pt")
+            inside(self.iteration)
+
+
+@pytest.fixture(autouse=True)
+def megatron(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("saved").mkdir()
+    flags = Namespace(save_interval=5, tensorboard_dir="saved/curves")
+    fake = SimpleNamespace(arguments=lambda: flags, is_saving=lambda: False)
+    monkeypatch.setattr(library, "_current", fake)
+    monkeypatch.setattr(hooks, "attach", Mock())
+    return fake
+
+
+@pytest.mark.parametrize("writer", [with_python, with_torch, with_a_program])
+@pytest.mark.parametrize(
+    ("moment", "name"),
+    [
+        ("inside", "iter_{:07}/data_state.yaml"),
+        ("inside", "iter_{:07}/ema/__0_0.distcp"),
+        ("inside", "ema/iter_{:07}/mp_rank_00/model_optim_rng.pt"),
+        ("before", "sampler_state.json"),
+        ("after", "a/b/c/latest.pt"),
+        ("after", "iter_{:07}/mp_rank_00/phase"),
+    ],
+)
+def test_a_file_that_comes_with_a_save_is_state(moment, name, writer):
+    loop = Loop()
+    found = loop.train(6, **{moment: writes(name, writer)})
+    assert Path("saved", name.format(5)).absolute().match(found.files[0])
+    assert found.lacks_in_snapshots and not found.reset_at
+    assert loop.watch.allows_extra_save() == (moment == "inside")
+    assert loop.train(11, **{moment: writes(name, writer)}) == found
+
+
+def copy_an_old_file(iteration):
+    shutil.copy(__file__, f"saved/iter_{iteration:07}/recipe.yaml")
+
+
+@pytest.mark.parametrize(
+    "habit",
+    [
+        {"inside": writes("iter_{:07}/DONE")},
+        {"inside": writes("iter_{:07}/published", lambda path, _: path.touch())},
+        {"inside": writes("iter_{:07}/SHA256SUMS", with_a_program)},
+        {"inside": writes("iter_{:07}/args.json")},
+        {"inside": writes("saves.csv", appending)},
+        {"inside": writes("slurm-1.out", with_a_program)},
+        {"inside": writes("curves/scalars.json")},
+        {"inside": writes("data_cache/index.npy")},
+        {"inside": writes("run/summary.json")},
+        {"inside": copy_an_old_file},
+        {"inside": lambda it: Path(f"saved/newest{it}").symlink_to(f"iter_{it:07}")},
+        {"after": lambda it: shutil.copytree(f"saved/iter_{it:07}", f"saved/kept/{it}")},
+        {"after": lambda it: subprocess.call(["cp", "-rT", f"saved/iter_{it:07}", "saved/best"])},
+        {"before": writes("wgrads/iter_{:07}/mp_rank_00.pth", with_torch)},
+        {"always": writes("status.json")},
+        {"always": writes("scores/result_9{}.json", with_a_program)},
+    ],
+)
+def test_logs_curves_caches_markers_and_copies_cost_nothing(habit):
+    loop = Loop()
+    loop.train(11, **habit)
+    assert loop.verdicts == [OwnFiles()]
+
+
+def test_results_of_evaluations_and_open_logs_cost_nothing():
+    loop = Loop()
+
+    def evaluate(iteration):
+        with loop.watch.evaluating():
+            writes("predictions_{}.json")(iteration)
+
+    with Path("saved/table.csv").open("w", buffering=1) as table:
+        loop.train(6, before=evaluate, inside=lambda it: print(it, file=table))
+    assert loop.verdicts == [OwnFiles()]
+
+
+def test_scores_in_a_watched_checkpoint_cost_nothing_even_after_a_restart():
+    loop = Loop()
+    loop.train(6)
+    writes("iter_0000005/eval_results.json", with_a_program)(5)
+    assert Loop(5).train(6) == loop.train(11) == OwnFiles()
+
+
+def test_a_file_of_an_unknown_writer_costs_one_interval_unless_it_comes_again():
+    loop = Loop()
+    stray = writes("export_{}.bin", with_a_program)
+    assert loop.train(6, after=stray).lacks_in_snapshots
+    assert loop.train(11) == OwnFiles()
+    loop.train(16, after=stray)
+    assert loop.train(21).lacks_in_snapshots
+
+
+def test_a_child_that_writes_some_steps_later_is_noticed_when_it_ends():
+    loop = Loop()
+    children = []
+    command = ["sh", "-c", "read it && echo $it > saved/ema.pt"]
+    loop.train(7, lambda _: children.append(subprocess.Popen(command, stdin=subprocess.PIPE)))
+    children[0].communicate(b"state\n")
+    assert loop.train(8).lacks_in_extra_saves
+
+
+def test_an_asynchronous_save_is_watched_until_it_is_written(megatron):
+    loop = Loop()
+    megatron.is_saving = lambda: loop.iteration < 9
+    loop.train(8)
+    writes("ema.pt", with_a_program)(5)
+    assert loop.train(9).lacks_in_snapshots
+
+
+def test_an_extra_save_without_the_files_is_the_last():
+    loop = Loop()
+    loop.train(7, writes("ema_{}.pt"))
+    loop.save(writes("ema_{}.pt"), is_extra=True)
+    assert not loop.train(8).lacks_in_extra_saves
+    loop.save(is_extra=True)
+    assert not loop.watch.allows_extra_save()
+    assert loop.train(11, writes("ema_{}.pt")).lacks_in_extra_saves
+
+
+def test_a_later_start_knows_of_the_files_before_its_first_snapshot():
+    found = Loop().train(6, after=writes("ema.pt"))
+    assert Loop(5).train(6) == found
+
+
+@pytest.mark.parametrize(("seconds_later", "is_state"), [(0, True), (60, False), (-60, False)])
+def test_files_beside_a_checkpoint_of_torchrun_are_judged_by_their_time(seconds_later, is_state):
+    assert Loop(stateless_saves=True).train(6, writes("ema/state.json")) is None
+    saved_at = Path("saved/iter_0000005/.metadata").stat().st_mtime
+    os.utime("saved/ema/state.json", (0, saved_at + seconds_later))
+    assert Loop(5).train(6).lacks_in_snapshots == is_state
+
+
+def test_a_job_that_had_loaded_a_snapshot_says_what_was_reset():
+    found = Loop(3, snapshot={}).train(6, writes("ema.pt"))
+    assert "saved/ema.pt was reset after iteration 3" in found.what_was_reset
+    assert Loop(5).train(6).reset_at == 3
+
+
+def test_a_job_that_had_loaded_a_bare_extra_checkpoint_says_what_was_reset():
+    loop = Loop()
+    loop.train(3)
+    loop.save(is_extra=True)
+    loop.watch.finish()
+    assert Loop(3).train(6, after=writes("ema.pt")).reset_at == 3
+
+
+def test_state_that_begins_after_a_save_without_it_was_not_reset():
+    loop = Loop(3, snapshot={})
+    loop.train(6)
+    assert loop.train(11, writes("ema.pt")).what_was_reset is None
+
+
+def test_registered_state_keeps_snapshots_but_gets_no_checkpoint_without_its_file(monkeypatch):
+    monkeypatch.setitem(registered, "average", object())
+    found = Loop().train(6, after=writes("ema.pt"))
+    assert found.lacks_in_extra_saves and not found.why_no_snapshots
+
+
+def suspected(*args, suspicion="a wrapper", **kwargs):
+    loop = Loop(*args, **kwargs)
+    loop.watch.suspicion = suspicion
+    return loop
+
+
+def test_a_save_without_files_clears_a_suspicion_for_the_whole_run():
+    loop = suspected()
+    assert loop.train(4).why_no_snapshots == "a wrapper"
+    assert loop.train(6) == OwnFiles()
+    snapshot = {}
+    loop.watch.add_to(snapshot)
+    assert suspected(5).train(6) == suspected(6, snapshot).train(7) == OwnFiles()
+    assert suspected(5, suspicion="another").train(6).why_no_snapshots == "another"
+
+
+def test_a_suspicion_outlasts_a_file_elsewhere_a_failed_save_and_a_new_key():
+    loop = suspected()
+    loop.train(6, writes("../average.pt", with_torch))
+    loop.train(11, lambda _: loop.watch.save_failed())
+    loop.entries["average"] = 1
+    loop.train(16)
+    assert loop.verdicts == [OwnFiles(why_no_snapshots="a wrapper")]
+
+
+def test_steps_between_saves_cast_no_vote_and_run_no_audit_code():
+    loop = Loop()
+    loop.train(6)
+    votes = loop.votes
+    loop.train(9)
+    calls = []
+    sys.setprofile(lambda frame, *_: calls.append(frame.f_code.co_filename))
+    sys.audit("open", "file", "w", os.O_WRONLY)
+    sys.setprofile(None)
+    assert loop.votes == votes and not any("file_writes" in name for name in calls)
+
+
+def test_a_save_lists_no_old_checkpoint_and_no_data_set(monkeypatch):
+    for number in range(MAX_FILES):
+        writes("corpus/part{}.bin")(number)
+    loop = Loop()
+    loop.train(6, writes("ema/iter_{:07}/state"))
+    monkeypatch.setattr(os, "scandir", Mock(wraps=os.scandir))
+    loop.train(11)
+    listed = str(os.scandir.call_args_list)
+    assert "iter_0000010" in listed and "iter_0000005" not in listed and "corpus" not in listed
