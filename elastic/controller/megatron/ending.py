@@ -330,7 +330,7 @@ class MegatronEnding:
             reason = reason_to_halt(reason, why)
         # Such a job has saved all that it may, and a scheduler's signal must not end its run.
         has_scripts = self._states.own_files.latest.lacks_in_extra_saves and self._saves.holds(-1)
-        if self._states.is_saved(state) or (has_scripts and job.phases.stopped_by != "stop"):
+        if self._states.is_saved(state) or (has_scripts and job.phases.stopped_by is None):
             outcome = outcome if outcome in FINAL_OUTCOMES else "saved"
         elif problem:
             reason += f"; its last checkpoint could not be saved: {problem}"

@@ -19,7 +19,10 @@ FORK = {"habits": "is_a_fork_with_own_files", "snapshots": False}
 
 IN_CI = {
     "a fork's loop saves a file through native code": scenario(
-        Start(at={5: "kill", 6: "cancel"}), Start(), flags="--fork 7 --save-interval 4 --train-iters 12", **FORK
+        Start(at={5: "kill", 6: "cancel"}),
+        Start(),
+        flags="--fork 7 --save-interval 4 --train-iters 12",
+        **FORK,
     ),
     "cleanup code in a dry run and a recovery": scenario(
         Start(at={6: "kill"}, dry_run=True),

@@ -7,7 +7,15 @@ differently, none does: the scenario names the `equivalent` start under torchrun
 
 import re
 
-TRAINING = {"samples", "weights", "evaluated samples", "evaluated weights", "log", "curve", "own state"}
+TRAINING = {
+    "samples",
+    "weights",
+    "evaluated samples",
+    "evaluated weights",
+    "log",
+    "curve",
+    "own state",
+}
 
 
 def own_files(it):

@@ -131,7 +131,7 @@ def test_snapshots_return_after_a_single_file_of_an_unknown_writer(stock, tmp_pa
     )
     assert [bool(each["own"]["files"]) for each in job.entries("own_files")] == [True, False]
     assert job.entries("plan")[1]["snapshot"] is not None
-    check_same_bits(job, stock(*flags, world=2))
+    check_same_bits(job, stock(*flags, ranks=2))
 
 
 SAVES_A_FILE_ONLY_REGULARLY = f"""
@@ -161,7 +161,9 @@ def test_an_extra_checkpoint_that_turns_out_to_lack_a_file_is_set_aside(tmp_path
     script = tmp_path / "train.py"
     script.write_text(SAVES_A_FILE_ONLY_REGULARLY)
     flags = *TINY, f"{SAVES} 4 --train-iters 8"
-    job = run_job(tmp_path, *flags, gpus=1, script=script, patches=[save_and_exit_after_iteration_6])
+    job = run_job(
+        tmp_path, *flags, gpus=1, script=script, patches=[save_and_exit_after_iteration_6]
+    )
     assert (tmp_path / "saved/everstep/skipped/iter_0000006").exists(), job.run.output
     job = run_job(tmp_path, *flags, gpus=1, script=script)
     assert job.entries("plan")[-1]["resume_step"] == 4
