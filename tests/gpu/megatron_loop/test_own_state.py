@@ -1,5 +1,6 @@
 """To a script with its own initialization and state, a recovery is a resume."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -103,14 +104,16 @@ def test_a_file_in_a_checkpoint_costs_the_snapshots_unless_declared(tmp_path, is
 
 def run_edited(folder, old, new, *flags, **options):
     script = folder / "train.py"
-    script.write_text(SAVES_A_FILE.replace(old, new))
+    script.write_text(re.sub(old, new, SAVES_A_FILE))
     return run_job(folder, *TINY, *flags, script=script, **options)
 
 
 @pytest.mark.chaos
 def test_a_failure_before_the_first_save_says_which_state_was_reset(tmp_path):
     faults = [kill(4, "optimizer", heal_at_step=0)]
-    job = run_edited(tmp_path, "2", "6", f"{SAVES} 6 --train-iters 8", gpus=1, faults=faults)
+    job = run_edited(
+        tmp_path, "(?<=== |000)2", "6", f"{SAVES} 6 --train-iters 8", gpus=1, faults=faults
+    )
     resumed = job.entries("plan")[-1]["resume_step"]
     status = CliRunner().invoke(app, ["status", str(tmp_path / "run")]).output
     for text in job.run.output, " ".join(status.split()):
@@ -122,8 +125,8 @@ def test_snapshots_return_after_a_single_file_of_an_unknown_writer(stock, tmp_pa
     flags = *TINY, "--train-iters 10"
     job = run_edited(
         tmp_path,
-        'torch.save(torch.ones(1), "saved/iter_0000002/average.pt")',
-        'pass\n    if args[3] == 3:\n        torch.os.system("echo 1 > saved/scores.json")',
+        r"2:\s+torch.save.*",
+        '3: torch.os.system("echo 1 > saved/scores.json")',
         f"{SAVES} 3 --train-iters 10",
         gpus=1,
         nodes=2,

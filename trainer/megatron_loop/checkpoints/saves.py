@@ -67,8 +67,8 @@ class Saves:
         """The iterations of the script's saves that are neither complete nor replaced."""
         self.blocked_seconds: dict[int, float] = {}
         """The time for which each of these saves has blocked training."""
-        self.on_failure: Callable[[], None] = lambda: None
-        """Runs on all ranks when any part of a save has failed."""
+        self.on_cut_short: Callable[[], None] = lambda: None
+        """Runs on all ranks when any part of a save has failed or is left out."""
         self._failed: int | None = None
         self._outcome = LOST
         """What the save of the step `_failed` has left."""
@@ -181,17 +181,16 @@ class Saves:
         self._may_repeat_save = False
         config = self._assignment.config
         load = config.megatron.load
-        if (
-            load.renumbers
-            and load.folder
-            and is_same_folder(load.folder, config.checkpoint.location)
-        ):
+        if load.renumbers and is_same_folder(load.folder, config.checkpoint.location):
             # The tracker may still name the base model.
             return False
         is_saved = self._assignment.rank == 0 and self._folder.adopt(step)
         if is_saved:
             self._say(f"Iteration {step + 1} was saved before the failure, and is not saved again.")
-        return bool(self._agree([SAVED] * is_saved))
+        if not self._agree([SAVED] * is_saved):
+            return False
+        self.on_cut_short()
+        return True
 
     def _is_in_spike(self) -> bool:
         return self.spike_since() is not None
@@ -269,7 +268,7 @@ class Saves:
 
     def _record_failure(self, step: int | None, problem: str | None) -> None:
         assignment, rank = self._assignment, self._assignment.rank
-        self.on_failure()
+        self.on_cut_short()
         what, outcome = "A secondary save", LOST
         if step is not None:
             what = f"Saving iteration {step + 1}"

@@ -147,7 +147,7 @@ class Steps:
         self._next_audit = 0
         self._files = SaveWatch(assignment, watch, votes, self._files_observed)
         resources.callback(self._files.close)
-        self._saves.on_failure = self._files.save_failed
+        self._saves.on_cut_short = self._files.save_cut_short
         self._has_awaited_files = False
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""

@@ -287,7 +287,7 @@ def test_a_save_without_files_clears_a_suspicion_for_the_whole_run():
 def test_a_suspicion_outlasts_a_file_elsewhere_a_failed_save_and_a_new_key():
     loop = suspected()
     loop.train(6, writes("../average.pt", with_torch))
-    loop.train(11, lambda _: loop.watch.save_failed())
+    loop.train(11, lambda _: loop.watch.save_cut_short())
     loop.entries["average"] = 1
     loop.train(16)
     assert loop.verdicts == [OwnFiles(why_no_snapshots="a wrapper")]

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-from argparse import Namespace
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
+from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
 
@@ -25,10 +25,11 @@ _FLAGS: Final = (
 _VARIABLES: Final = ("CUDA_CACHE_PATH", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 
 
-def harmless_files(location: str, flags: Namespace, run_dir: Path) -> HarmlessFiles:
+def harmless_files(location: str, run_dir: Path) -> HarmlessFiles:
     """Describe what Megatron, its libraries and everstep write beside the checkpoints."""
+    flags = library.current().arguments()
     save = Path(location).resolve()
-    named = [run_dir]
+    named = [run_dir, Path("/dev")]
     named += filter(None, (getattr(flags, name, None) for name in _FLAGS))
     named += map(Path, filter(None, map(os.environ.get, _VARIABLES)))
     resolved = (Path(path).resolve() for path in named)

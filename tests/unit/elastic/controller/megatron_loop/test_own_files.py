@@ -52,7 +52,8 @@ def test_a_job_without_such_files_journals_nothing_about_them(stage):
 @pytest.mark.parametrize(("by_user", "outcome"), [(False, "saved"), (True, "interrupted")])
 def test_a_job_that_may_not_save_is_requeued_from_the_scripts_checkpoint(stage, by_user, outcome):
     observe(stage, 5, FOUND)
-    stage.handle(StopRequested("it is time", save=True, by_user=by_user))
+    warning = StopRequested("the time limit is near", save=True)
+    stage.handle(StopRequested.by_command(save=True) if by_user else warning)
     stage.script_ends(6, is_early=True)
     assert stage.finish.outcome == outcome
     assert "discards 2 iterations after iteration 5" in stage.finish.reason
