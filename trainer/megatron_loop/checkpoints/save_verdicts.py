@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from collections import Counter
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
@@ -27,8 +25,7 @@ T = TypeVar("T")
 RECORD: Final = "everstep/own_files.json"
 MAX_STORAGE_SECONDS: Final = 10.0
 """How long training waits for a listing. A save without one proves nothing."""
-CERTAIN: Final = 2
-"""The evidence for a file after which no save without it brings this plan's snapshots back."""
+MAX_PATTERNS: Final = 100
 
 
 class Report(msgspec.Struct):
@@ -79,19 +76,21 @@ class SaveVerdicts:
         """The listings of the latest save, unless storage has failed."""
         self._first_listing: Future[Listing] = Future()
         self._files: dict[str, Moment] = {}
-        self._evidence = Counter[str]()
-        """For each kind of file, the saves that had it. One whose writer was seen counts twice."""
+        self._has_recalled = False
+        self._has_begun = False
 
     def recall(self, iteration: int) -> None:
-        """Find out what earlier plans knew, or else what lies beside the loaded checkpoint."""
+        """Find out what earlier plans knew, unless that is done. Repeat it if storage fails."""
+        if self._has_recalled:
+            return
         plan = self._assignment.snapshots
-        if iteration and not plan.holders:
-            self.record = from_storage(self._read, self._interruption) or self.record
-        if plan.restore is None and iteration > self.record.watched:
-            files = from_storage(lambda: self._beside_loaded(iteration), self._interruption)
-            found = dict.fromkeys(files or (), Moment.IN_CALL)
-            self.record = self.record.with_files(found, SaveKind.OTHER)
-        self.record = self.record.after_load(iteration, is_snapshot=plan.restore is not None)
+        record: OwnFilesRecord | None = self.record
+        if iteration and not plan.holders and not self.record.files:
+            record = from_storage(lambda: self._read(iteration), self._interruption)
+        if record is not None:
+            self._has_recalled = True
+            self.record = record.after_load(iteration, is_snapshot=plan.restore is not None)
+            self._before_save = self.record
 
     def list_in_background(self, iteration: int) -> None:
         """List --save before the plan's first save, to learn which files change without one."""
@@ -108,6 +107,10 @@ class SaveVerdicts:
         self._listed = from_storage(
             lambda: SavedFiles(self._tree, iteration, earlier), self._interruption
         )
+        if self._listed is not None and not self._has_begun:
+            # A recovery may come too shortly before a save to show these again.
+            self._listed.routine.update(self.record.routine)
+        self._has_begun = True
 
     def look(self, moment: Moment, report: Report) -> None:
         """Find the save's files so far. Changes since the last look were made at `moment`."""
@@ -133,14 +136,18 @@ class SaveVerdicts:
         """Record what a whole save has proved, after the last look at it."""
         if self._listed is None:
             return
-        # A file that comes with a single save, from an unknown writer, may be another program's.
-        seen = self._files.keys() & {name for name, _ in report.written}
-        self._evidence.update(re.sub(r"\d+", "*", name) for name in (*self._files, *seen))
-        if not self._files and max(self._evidence.values(), default=0) < CERTAIN:
+        if self._files:
+            is_seen = any(name in self._files for name, _ in report.written)
+            record = self.record.after_files(self._files, is_writer_known=is_seen)
+        else:
+            # What an earlier look has found may have been a temporary file.
+            record = self.record if self._before_save.are_expected else self._before_save
+            if all(map(self._listed.is_routine, record.files)):
+                record = replace(record, saves_to_forget=0)
             is_plain = report.has_seen_keys and not report.is_unclear
-            cleared = report.suspicion if is_plain else ""
-            self.record = self._before_save.without_files(iteration, kind, cleared)
-        self.record = replace(self.record, watched=iteration)
+            record = record.without_files(iteration, kind, report.suspicion if is_plain else "")
+        routine = tuple(sorted(self._listed.routine)[:MAX_PATTERNS])
+        self.record = replace(record, watched=iteration, routine=routine)
         self._store()
 
     def verdict(self, report: Report, before: OwnFiles | None) -> OwnFiles:
@@ -161,11 +168,18 @@ class SaveVerdicts:
             reset_at=record.resumed_bare if files and why else 0,
         )
 
-    def _read(self) -> OwnFilesRecord:
-        content = Path(self._location, RECORD).read_bytes()
-        with suppress(msgspec.DecodeError):
-            return msgspec.json.decode(content, type=OwnFilesRecord)
-        return self.record
+    def _read(self, loaded: int) -> OwnFilesRecord:
+        """Return the stored record, with the files of a loaded checkpoint that nobody watched."""
+        record = self.record
+        with suppress(FileNotFoundError, msgspec.DecodeError):
+            content = Path(self._location, RECORD).read_bytes()
+            record = msgspec.json.decode(content, type=OwnFilesRecord)
+        if self._assignment.snapshots.restore is not None or loaded <= record.watched:
+            return record
+        load = self._assignment.config.megatron.load.folder
+        tree = self._tree if self._assignment.plan.checkpoint or not load else self._tree_of(load)
+        files = tree.saved_with(loaded).difference(record.routine)
+        return record.with_files(dict.fromkeys(files, Moment.IN_CALL), SaveKind.OTHER)
 
     def _store(self) -> None:
         record = self.record
@@ -176,17 +190,12 @@ class SaveVerdicts:
             replace_tracker(path, msgspec.json.encode(record))
             self._stored = record
 
-        if record != self._stored:
+        if self._has_recalled and record != self._stored:
             from_storage(write, self._interruption)
 
     @cached_property
     def _tree(self) -> SaveTree:
         return self._tree_of(self._location)
-
-    def _beside_loaded(self, iteration: int) -> set[str]:
-        load = self._assignment.config.megatron.load.folder
-        tree = self._tree if self._assignment.plan.checkpoint or not load else self._tree_of(load)
-        return tree.saved_with(iteration)
 
     def _tree_of(self, folder: str) -> SaveTree:
         return SaveTree(outputs.harmless_files(folder, self._assignment.logs.parent))

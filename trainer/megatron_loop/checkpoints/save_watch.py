@@ -23,6 +23,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit, outputs
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.checkpoints.save_verdicts import (
+    MAX_PATTERNS,
     Report,
     SaveVerdicts,
     from_storage,
@@ -31,7 +32,7 @@ from everstep.trainer.megatron_loop.state.file_writes import FileWrites
 from everstep.trainer.megatron_loop.state.harmless_files import HarmlessFiles
 from everstep.trainer.megatron_loop.state.own_files import (
     Moment,
-    has_iteration,
+    may_be_log,
     pattern_of,
 )
 from everstep.trainer.megatron_loop.state.own_files_record import OwnFilesRecord, SaveKind
@@ -41,7 +42,6 @@ from everstep.trainer.script.registered_state import registered
 
 IN_SNAPSHOT: Final = "own files"
 """The key of the record among a snapshot's values."""
-MAX_REPORTED_FILES: Final = 100
 LOOK: Final = "look"
 
 
@@ -54,6 +54,8 @@ class _Save:
     writes: FileWrites = field(default_factory=FileWrites)
     has_begun: bool = False
     is_whole: bool = True
+    is_cut_off: bool = False
+    """Whether everstep has ended the loop before the end of this iteration."""
     is_over: bool = False
 
 
@@ -85,7 +87,7 @@ class SaveWatch:
         """Rank 0 gives these. The other ranks only keep its record for their snapshots."""
         self._loaded = 0
         self._save: _Save | None = None
-        hooks.attach(outputs.DistributedSaves(self._note_state_dict))
+        hooks.attach(outputs.Outputs(self._note_state_dict, self.evaluating))
 
     def close(self) -> None:
         """Stop watching, as the plan ends."""
@@ -101,14 +103,18 @@ class SaveWatch:
     def add_to(self, values: dict[str, Any]) -> None:
         """Put the record into a snapshot, since a recovery from memory must not need storage."""
         record = self._judge.record
-        if record.files or record.cleared:
+        if record.files or record.cleared or record.routine:
             values[IN_SNAPSHOT] = msgspec.json.encode(record).decode()
 
     def allows_extra_save(self) -> bool:
         """Return whether a checkpoint that the script has not asked for would be whole."""
-        if self._is_on and self._verdict is None:
+        if self._is_on and self._save is None and not self._lacks_in_extra:
             self._look()
-        return self._verdict is None or not self._verdict.lacks_in_extra_saves
+        return not self._lacks_in_extra
+
+    @property
+    def _lacks_in_extra(self) -> bool:
+        return self._verdict is not None and self._verdict.lacks_in_extra_saves
 
     @property
     def allows_snapshots(self) -> bool:
@@ -132,9 +138,18 @@ class SaveWatch:
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Take what the `with` block writes for results, which no resume needs."""
-        self._set_moment(Moment.UNRELATED)
+        if self._save is None or self._save.is_over:
+            yield
+            return
+        writes = self._save.writes
+        was_on = writes.is_on
+        if not was_on:
+            writes.start()
+        writes.moment = Moment.UNRELATED
         yield
-        self._set_moment(Moment.BESIDE_CALL)
+        writes.moment = Moment.BESIDE_CALL
+        if not was_on:
+            writes.stop()
 
     @contextmanager
     def saving(self, iteration: int, *, is_extra: bool = False) -> Iterator[None]:
@@ -144,18 +159,24 @@ class SaveWatch:
             return
         if self._save is None or self._save.iteration != iteration or self._save.is_over:
             self._begin(iteration, SaveKind.EXTRA if is_extra else SaveKind.OTHER)
-        assert self._save is not None
+        save = self._save
+        assert save is not None
         self._look()
-        self._save.has_begun = True
-        self._set_moment(Moment.IN_CALL)
+        save.has_begun = True
+        save.writes.moment = Moment.IN_CALL
         yield
-        self._set_moment(Moment.BESIDE_CALL)
+        save.writes.moment = Moment.BESIDE_CALL
         self._look(Moment.IN_CALL)
 
     def save_cut_short(self) -> None:
         """Let the present save prove nothing, since it may have ended before the script's files."""
         if self._save is not None:
             self._save.is_whole = False
+
+    def loop_is_ended(self, iteration: int) -> None:
+        """Note that the loop's body will not get to write anything more in `iteration`."""
+        if self._save is not None and self._save.iteration == iteration:
+            self._save.is_cut_off = True
 
     def ballot(self) -> list[str]:
         """Ask for a look if the suspicion has changed, or a save's background work has ended."""
@@ -199,10 +220,6 @@ class SaveWatch:
             with self._watch.during(Activity.SAVING):
                 self._judge.begin(iteration)
 
-    def _set_moment(self, moment: Moment) -> None:
-        if self._save is not None:
-            self._save.writes.moment = moment
-
     def _note_state_dict(self, saved: object) -> None:
         if self._save is not None:
             self._save.writes.note_state_dict(saved)
@@ -227,14 +244,14 @@ class SaveWatch:
     def _decide(self, moment: Moment, report: Report, *, is_last: bool) -> OwnFiles:
         verdicts = self._judge
         save = self._save
-        if self._verdict is None:
-            verdicts.recall(self._loaded)
+        verdicts.recall(self._loaded)
         if save is not None:
             verdicts.look(moment, report)
         if save is not None and save.has_begun:
             verdicts.judge(save.kind, is_whole=save.is_whole)
             if is_last and save.is_whole:
-                verdicts.conclude(save.iteration, save.kind, report)
+                kind = SaveKind.EXTRA if save.is_cut_off else save.kind
+                verdicts.conclude(save.iteration, kind, report)
         return verdicts.verdict(report, self._verdict)
 
     def _adopt(self, state: OwnFiles) -> None:
@@ -251,7 +268,7 @@ class SaveWatch:
         save.writes.forget_ended_work()
         written = from_storage(lambda: {*self._written(save)}, self._watch.interruption)
         elsewhere = {(name, moment) for name, moment in written or () if name.startswith("/")}
-        report.written = sorted((written or set()) - elsewhere)[:MAX_REPORTED_FILES]
+        report.written = sorted((written or set()) - elsewhere)[:MAX_PATTERNS]
         report.has_seen_keys = bool(save.writes.entries)
         report.is_unclear = (
             written is None
@@ -264,12 +281,12 @@ class SaveWatch:
         """Yield the patterns of this rank's files, which are absolute outside --save."""
         harmless = self._harmless
         appended = dict(save.writes.appended())
-        for given, moment in *save.writes.files(harmless.save), *appended.items():
+        for given, moment in *save.writes.files(harmless.by_name), *appended.items():
             path = self._as_listed(given)
             if harmless.by_name(path) or harmless.by_content(path, save.iteration):
                 continue
             pattern = pattern_of(path, harmless.save, save.iteration)
-            is_log = given in appended and not has_iteration(pattern)
+            is_log = given in appended and may_be_log(pattern)
             yield pattern, Moment.UNRELATED if is_log else moment
 
     def _as_listed(self, path: Path) -> Path:

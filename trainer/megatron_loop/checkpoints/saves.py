@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, set_aside
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.snapshots import files
 from everstep.elastic.worker.link import AgentLink
@@ -120,8 +120,12 @@ class Saves:
             if assignment.rank == 0:
                 checkpoint = CheckpointId(step, assignment.plan.generation)
                 self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
-                for folder in set_aside(assignment.config.checkpoint.location, step):
-                    self._say(f"WARNING: {folder} was set aside, because {reason}.")
+                try:
+                    set_aside(assignment.config.checkpoint.location, step)
+                    result = f"It was moved to {SKIPPED}."
+                except OSError as error:
+                    result = f"Remove it yourself, since it could not be moved: {error}"
+                self._say(f"WARNING: Iteration {step + 1} was saved, but {reason}. {result}")
             self._agree(())
 
     def has_failed(self, step: int) -> bool:

@@ -363,7 +363,7 @@ class Steps:
         """Report the `with` block as an evaluation, which has its own hang timeouts."""
         self._confirm_resume()
         self._evaluation_began = self._assignment.spec.clock.now()
-        with self._watch.during(Activity.VALIDATION), self._files.evaluating():
+        with self._watch.during(Activity.VALIDATION):
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
@@ -416,6 +416,8 @@ class Steps:
         is_due = agreed & {SAVE, EXIT} or (PAUSE in agreed and needs_checkpoint)
         if is_due and self._saves.newest < step and self._assignment.config.checkpoint.is_on:
             self._save_extra()
+        if agreed & {PAUSE, EXIT}:
+            self._files.loop_is_ended(step + 1)
         if is_last or PAUSE in agreed:
             self._files.finish()
         if is_last or EXIT in agreed:

@@ -7,7 +7,6 @@ import re
 import stat
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from functools import cache, partial
@@ -21,7 +20,6 @@ import torch.serialization
 from everstep.trainer.megatron_loop.state.own_files import Moment
 from everstep.trainer.script.file_changes import WRITING
 
-CLOCK_SLACK_SECONDS: Final = 2.0
 _NEW_PROCESS: Final = {"subprocess.Popen", "os.fork", "os.posix_spawn"}
 _KNOWN_THREAD: Final = re.compile(r"delete_checkpoint|remove_iter_ckpts|^(tidying|listing)$")
 """Megatron's retention, and everstep's own work after a save."""
@@ -46,7 +44,6 @@ class FileWrites:
         self.moment = Moment.BESIDE_CALL
         self.entries: set[str] = set()
         """The keys of the state dicts that were saved as a checkpoint."""
-        self._began = time.time()  # noqa: TID251
         self._written: dict[str, Moment] = {}
         self._appended = dict.fromkeys(_open_for_writing(), self.moment)
         self._copies: dict[str, str] = {}
@@ -54,6 +51,12 @@ class FileWrites:
         self._children: set[psutil.Process] | None = None
         self._running: list[Callable[[], bool]] = []
         self._patches = ExitStack()
+        self.is_on = False
+        self.start()
+
+    def start(self) -> None:
+        """Begin to watch, or do so again after `stop`."""
+        self.is_on = True
         _install()
         self._patches.enter_context(patch.object(_AuditHook, "__call__", self._audit))
         # torch.save opens its file in C++. It stays itself, as an asynchronous save may pickle it.
@@ -62,6 +65,7 @@ class FileWrites:
 
     def stop(self) -> None:
         """Stop watching. Calling it again does nothing."""
+        self.is_on = False
         self._patches.close()
 
     def note_state_dict(self, saved: object) -> None:
@@ -69,13 +73,13 @@ class FileWrites:
         if isinstance(saved, dict) and "checkpoint_version" in saved:
             self.entries.update(map(str, saved))
 
-    def files(self, save: Path) -> Iterator[tuple[Path, Moment]]:
-        """Yield the files that were written anew. A copy of an old or saved file is unrelated."""
+    def files(self, is_harmless: Callable[[Path], bool]) -> Iterator[tuple[Path, Moment]]:
+        """Yield the files written anew. Copies of old or harmless ones are unrelated."""
         for name, moment in self._written.copy().items():
             with suppress(KeyError, OSError):
                 source = Path(self._copies[name]).resolve()
-                is_old = source.stat().st_mtime < self._began - CLOCK_SLACK_SECONDS
-                if is_old or source.is_relative_to(save):
+                is_old = source.stat().st_mtime < psutil.Process().create_time()
+                if is_old or is_harmless(source):
                     moment = Moment.UNRELATED
             yield Path(name), moment
 

@@ -67,7 +67,8 @@ class HarmlessFiles:
         folders = name.split("/")
         if not is_folder and _FILE.fullmatch(folders.pop()):
             return True
-        return any(map(_FOLDER.fullmatch, folders)) or any(map(path.is_relative_to, self.outputs))
+        is_in_folder = not name.startswith("iter_") and any(map(_FOLDER.fullmatch, folders))
+        return is_in_folder or any(map(path.is_relative_to, self.outputs))
 
     def by_content(self, path: Path, iteration: int) -> bool:
         """Return whether a file is gone, a marker, or a copy of a file of the new checkpoint."""

@@ -26,6 +26,7 @@ SLACK_SECONDS: Final = 2.0
 MIN_BYTES_PER_SECOND: Final = 10e6
 """These two bound the time from the end of a save to the end of a file that came with it."""
 _ITERATION: Final = re.compile(r"(?:iter(?:ation)?|step)[_=-]?(\d+)")
+_EXPORT: Final = re.compile(r"(?<![a-z])(hf|huggingface|exports?)(?![a-z])")
 _TENSORS: Final = (".pt", ".pth", ".pkl", ".npy", ".npz", ".bin", ".safetensors", ".ckpt")
 
 
@@ -57,8 +58,17 @@ def pattern_of(path: Path, save: Path, iteration: int) -> str:
     return re.sub(r"\d+", lambda it: it[0] if int(it[0]) == iteration else "*", name)
 
 
-def has_iteration(pattern: str) -> bool:
-    """Return whether the files of a pattern are named after their iteration."""
+def kind_of(pattern: str) -> str:
+    """Return a pattern as it is for any iteration."""
+    return re.sub(r"\d+", "*", pattern)
+
+
+def may_be_log(pattern: str) -> bool:
+    """Return whether a pattern's files are named neither after their iteration nor as tensors."""
+    return not (_has_iteration(pattern) or pattern.endswith(_TENSORS))
+
+
+def _has_iteration(pattern: str) -> bool:
     return any(map(str.isdigit, pattern))
 
 
@@ -100,8 +110,11 @@ class SaveTree:
         for path, version in self.listing(iteration).items() if times else ():
             pattern = pattern_of(path, save, iteration)
             slack = SLACK_SECONDS + version.size / MIN_BYTES_PER_SECOND
-            is_earlier = version.modified < min(times) - slack and not has_iteration(pattern)
-            is_later = version.modified > max(times) + slack
+            is_earlier = version.modified < min(times) - slack and not _has_iteration(pattern)
+            # Tensors may first have to be gathered, but an export is another program's work.
+            is_tensors = _has_iteration(pattern) and pattern.endswith(_TENSORS)
+            may_be_late = is_tensors and not _EXPORT.search(pattern)
+            is_later = version.modified > max(times) + slack and not may_be_late
             if not (is_earlier or is_later or self.harmless.by_content(path, iteration)):
                 found.add(pattern)
         return found
@@ -112,8 +125,12 @@ class SaveTree:
 
     def _entries(self, folder: Path, iteration: int) -> Iterator[tuple[Path, bool]]:
         has_checkpoints = folder in (self.harmless.save, self.harmless.non_persistent)
+        # A large job has tens of thousands of these, while all of its ranks wait.
+        has_shards = self.harmless.by_name(folder / "__0_0.distcp")
         with suppress(FileNotFoundError, PermissionError), os.scandir(folder) as entries:
             for entry in entries:
+                if has_shards and entry.name.endswith(".distcp"):
+                    continue
                 is_folder = entry.is_dir(follow_symlinks=False)
                 if number := _ITERATION.search(entry.name):
                     is_checkpoint = has_checkpoints and entry.name == f"iter_{number[1]}"
@@ -139,9 +156,13 @@ class SavedFiles:
         self.listing = tree.listing(iteration)
         self._at_first = self.listing
         self._changed: set[tuple[Path, Moment]] = set()
-        between = () if earlier is None else map(self._pattern, _changes(earlier, self.listing))
-        self._routine = {it for it in between if not (has_iteration(it) or it.endswith(_TENSORS))}
+        self.routine: set[str] = set()
         """The patterns of files that change without a save too, such as a status or scores."""
+        for path in [] if earlier is None else _changes(earlier, self.listing):
+            if may_be_log(pattern := self._pattern(path)):
+                # If the iteration before has a file of its own, then so has every iteration.
+                before = pattern_of(path, tree.harmless.save, iteration - 1)
+                self.routine |= {pattern, re.sub(r"\d+", "#", before)}
 
     def look(self, moment: Moment, seen: Iterable[tuple[str, Moment]]) -> dict[str, Moment]:
         """Return the script's files so far. Changes since the last look were made at `moment`.
@@ -153,14 +174,20 @@ class SavedFiles:
         self.listing = listing
         seen = set(seen)
         listed = {(self._pattern(path), at) for path, at in self._changed if self._counts(path)}
-        unrelated = self._routine | {name for name, at in seen if at is Moment.UNRELATED}
-        unrelated -= {name for name, at in seen if at is Moment.IN_CALL}
         written = seen | listed
+        unrelated = {
+            name for name, at in written if at is Moment.UNRELATED or self.is_routine(name)
+        }
+        unrelated -= {name for name, at in seen if at is Moment.IN_CALL}
         return {
             name: Moment.BESIDE_CALL if (name, Moment.BESIDE_CALL) in written else Moment.IN_CALL
             for name, _ in written
             if name not in unrelated
         }
+
+    def is_routine(self, pattern: str) -> bool:
+        """Return whether such files change without a save too."""
+        return re.sub(r"\d+", "#", pattern) in self.routine
 
     def _counts(self, path: Path) -> bool:
         harmless = self._tree.harmless

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum, auto
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from everstep.trainer.megatron_loop.state.own_files import Moment
+from everstep.trainer.megatron_loop.state.own_files import Moment, kind_of
+
+SAVES_TO_FORGET: Final = 10
+"""A script may leave its files out of some saves, so it takes this many in a row to forget them."""
 
 
 class SaveKind(Enum):
@@ -39,6 +43,12 @@ class OwnFilesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """The latest extra checkpoint, if it has no such files."""
     resumed_bare: int = 0
     """The snapshot or bare checkpoint from which the run has resumed, and so reset their state."""
+    saves_to_forget: int = 0
+    """The regular saves without `files` that it still takes, if they are certainly the script's."""
+    earlier_kinds: tuple[str, ...] = ()
+    """The kinds of files of the latest finished save that had any."""
+    routine: tuple[str, ...] = ()
+    """The patterns of the files that have changed between the last two saves."""
 
     def after_load(self, iteration: int, *, is_snapshot: bool) -> OwnFilesRecord:
         """Return the record of a job that has resumed at `iteration`."""
@@ -60,10 +70,22 @@ class OwnFilesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             lack_in_extra=self.lack_in_extra or is_beside,
         )
 
+    def after_files(self, files: Collection[str], *, is_writer_known: bool) -> OwnFilesRecord:
+        """Return the record after a complete save that has added `files`.
+
+        One that comes with a single save, from an unknown writer, may be another program's.
+        """
+        kinds = set(map(kind_of, files))
+        is_certain = is_writer_known or not kinds.isdisjoint(self.earlier_kinds)
+        saves = SAVES_TO_FORGET if is_certain else self.saves_to_forget
+        return replace(self, saves_to_forget=saves, earlier_kinds=tuple(sorted(kinds)))
+
     def without_files(self, iteration: int, kind: SaveKind, suspicion: str) -> OwnFilesRecord:
         """Return the record after a complete save that has added no file."""
+        if kind is SaveKind.REGULAR and self.saves_to_forget > 1:
+            return replace(self, saves_to_forget=self.saves_to_forget - 1)
         if kind is SaveKind.REGULAR:
-            return OwnFilesRecord(cleared=suspicion)
+            return OwnFilesRecord(cleared=suspicion, earlier_kinds=self.earlier_kinds)
         if self.are_expected:
             return self
         if kind is SaveKind.EXTRA:
@@ -72,4 +94,4 @@ class OwnFilesRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def is_lacking(self, files: Mapping[str, Moment]) -> bool:
         """Return whether an extra checkpoint with `files` lacks some. Their names may differ."""
-        return self.are_expected and len(files) < len(self.files)
+        return self.are_expected and len({*map(kind_of, files)}) < len({*map(kind_of, self.files)})

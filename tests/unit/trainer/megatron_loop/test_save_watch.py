@@ -21,6 +21,7 @@ from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.checkpoints.save_watch import SaveWatch
 from everstep.trainer.megatron_loop.state.own_files import MAX_FILES
+from everstep.trainer.megatron_loop.state.own_files_record import SAVES_TO_FORGET
 from everstep.trainer.script.registered_state import registered
 
 STOCK = """.metadata __0_0.distcp common.pt metadata.json run_config.yaml train_state.pt
@@ -129,6 +130,7 @@ def megatron(tmp_path, monkeypatch):
         ("inside", "iter_{:07}/data_state.yaml"),
         ("inside", "iter_{:07}/ema/__0_0.distcp"),
         ("inside", "ema/iter_{:07}/mp_rank_00/model_optim_rng.pt"),
+        ("inside", "iter_{:07}/replay_cache/buffer.pt"),
         ("before", "sampler_state.json"),
         ("after", "a/b/c/latest.pt"),
         ("after", "iter_{:07}/mp_rank_00/phase"),
@@ -144,7 +146,7 @@ def test_a_file_that_comes_with_a_save_is_state(moment, name, writer):
 
 
 def copy_an_old_file(iteration):
-    shutil.copy(__file__, f"saved/iter_{iteration:07}/recipe.yaml")
+    shutil.copy(sys.executable, f"saved/iter_{iteration:07}/recipe.yaml")
 
 
 @pytest.mark.parametrize(
@@ -165,6 +167,7 @@ def copy_an_old_file(iteration):
         {"after": lambda it: subprocess.call(["cp", "-rT", f"saved/iter_{it:07}", "saved/best"])},
         {"before": writes("wgrads/iter_{:07}/mp_rank_00.pth", with_torch)},
         {"always": writes("status.json")},
+        {"always": writes("metrics/step_{}.json")},
         {"always": writes("scores/result_9{}.json", with_a_program)},
     ],
 )
@@ -202,6 +205,57 @@ def test_a_file_of_an_unknown_writer_costs_one_interval_unless_it_comes_again():
     assert loop.train(21).lacks_in_snapshots
 
 
+def test_a_file_of_only_some_saves_is_forgotten_late_even_after_a_restart():
+    found = Loop().train(6, writes("ema.pt"))
+    loop = Loop(5)
+    assert loop.train(5 * SAVES_TO_FORGET + 1) == found
+    assert loop.train(5 * SAVES_TO_FORGET + 6) == OwnFiles()
+
+
+def test_a_copy_of_a_live_file_is_state():
+    def copy(iteration):
+        shutil.copy("saved/sampler.json", f"saved/iter_{iteration:07}")
+
+    assert Loop().train(6, copy, always=writes("sampler.json")).lacks_in_snapshots
+
+
+def test_a_status_file_costs_nothing_if_a_recovery_begins_with_a_save():
+    loop = Loop()
+    loop.train(9, always=writes("status.json"))
+    snapshot = {}
+    loop.watch.add_to(snapshot)
+    assert Loop(9, snapshot).train(11, always=writes("status.json")) == OwnFiles()
+
+
+def test_a_rank_with_the_number_of_the_iteration_has_no_file_of_another_kind():
+    def write_for_each_rank(_):
+        for rank in range(8):
+            writes("rank_{}.pt")(rank + 1)
+
+    loop = Loop()
+    loop.train(9, write_for_each_rank)
+    loop.save(write_for_each_rank, is_extra=True)
+    assert loop.watch.allows_extra_save()
+    loop.watch.close()
+
+
+def test_a_save_that_a_stop_cuts_off_does_not_hide_a_reset():
+    loop = Loop()
+    loop.train(5)
+    loop.watch.loop_is_ended(5)
+    loop.watch.finish()
+    assert Loop(5).train(11, after=writes("ema.pt")).reset_at == 5
+
+
+def test_a_record_that_could_not_be_read_is_read_again_before_an_extra_save(monkeypatch):
+    Loop().train(6, after=writes("ema.pt"))
+    loop = Loop(5)
+    with monkeypatch.context() as outage:
+        outage.setattr(Path, "read_bytes", Mock(side_effect=OSError))
+        loop.train(6)
+    assert not loop.watch.allows_extra_save()
+
+
 def test_a_child_that_writes_some_steps_later_is_noticed_when_it_ends():
     loop = Loop()
     children = []
@@ -216,7 +270,9 @@ def test_an_asynchronous_save_is_watched_until_it_is_written(megatron):
     megatron.is_saving = lambda: loop.iteration < 9
     loop.train(8)
     writes("ema.pt", with_a_program)(5)
-    assert loop.train(9).lacks_in_snapshots
+    with loop.watch.evaluating():
+        writes("predictions.json")(8)
+    assert loop.train(9).files == (str(Path("saved/ema.pt").absolute()),)
 
 
 def test_an_extra_save_without_the_files_is_the_last():

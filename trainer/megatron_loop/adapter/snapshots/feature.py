@@ -8,7 +8,7 @@ from everstep.trainer.megatron_loop.adapter.hooks import Feature
 from everstep.trainer.megatron_loop.adapter.names import in_module
 from everstep.trainer.megatron_loop.adapter.snapshots.audit import SavedEntries
 from everstep.trainer.megatron_loop.adapter.snapshots.loop_start import LoopStart
-from everstep.trainer.megatron_loop.adapter.snapshots.outputs import DistributedSaves
+from everstep.trainer.megatron_loop.adapter.snapshots.outputs import Outputs
 
 SNAPSHOTS: Final = Feature(
     "in-memory snapshots",
@@ -19,8 +19,9 @@ SNAPSHOTS: Final = Feature(
         SavedEntries: {
             "megatron.training.checkpointing:generate_state_dict from 0.13": SavedEntries.generate
         },
-        DistributedSaves: {
-            "megatron.core.dist_checkpointing:save(sharded_state_dict)?": DistributedSaves.save
+        Outputs: {
+            "megatron.core.dist_checkpointing:save(sharded_state_dict)?": Outputs.save,
+            "evaluate_and_print_results?": Outputs.evaluate,
         },
     },
     uses=(

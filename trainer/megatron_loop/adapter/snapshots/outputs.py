@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, Final
 
@@ -42,11 +43,18 @@ def harmless_files(location: str, run_dir: Path) -> HarmlessFiles:
     )
 
 
-class DistributedSaves:
-    """The hook that shows each saved state dict, even if a copy of Megatron's code has built it."""
+class Outputs:
+    """The hooks around evaluations, and for each saved state dict, whichever code has built it."""
 
-    def __init__(self, show: Callable[[object], None]) -> None:
+    def __init__(
+        self, show: Callable[[object], None], evaluating: Callable[[], AbstractContextManager[None]]
+    ) -> None:
         self._show = show
+        self._evaluating = evaluating
+
+    def evaluate(self, call: Call) -> Any:
+        with self._evaluating():
+            return call()
 
     def save(self, call: Call) -> Any:
         self._show(call.arguments["sharded_state_dict"])
