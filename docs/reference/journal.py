@@ -36,6 +36,7 @@ _TYPE_NAMES: dict[type[types.Type], str] = {
     types.TupleType: "list",
     types.VarTupleType: "list",
     types.DictType: "object",
+    types.StructType: "object",
 }
 
 
@@ -82,6 +83,8 @@ def _rows(kind: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, s
         is_optional = not field.required and field.default in (msgspec.UNSET, msgspec.NODEFAULT)
         yield f"`{name}`", shown + ", optional" * is_optional, docstrings[field.name]
         match field.type:
+            case types.StructType(cls=nested):
+                yield from _rows(nested, f"{name}.")
             case types.ListType(item_type=types.StructType(cls=nested)):
                 yield from _rows(nested, f"{name}[].")
             case types.DictType(value_type=types.StructType(cls=nested)):

@@ -83,8 +83,10 @@ def _is_config(path: Path) -> bool:
     if _is_blank(path) or _is_signed(path):
         return True
     match _dumped(path):
-        case {"script": {"loop": _}} | {"cluster": {"devices_per_node": _}}:
+        case {"cluster": {"devices_per_node": _}}:
             return True
+        case {"script": dict(script)}:
+            return "loop" in script
     return False
 
 
