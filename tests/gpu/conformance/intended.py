@@ -56,7 +56,10 @@ def more_is_saved(it):
     if it.kind == "own file" and it.ours:
         saved = it.ours["iteration"]
         is_newer = it.theirs is None or saved > it.theirs["iteration"]
-        return is_newer and (is_at_a_stop or saved in it.saved_at_stops.values())
+        is_right = it.ours["sum"] in it.all_ours["own state", saved].values()
+        has_checkpoint = ("checkpoint", f"saved/iter_{saved:07}") in it.all_ours
+        is_by_stop = is_at_a_stop or saved in it.saved_at_stops.values()
+        return is_newer and is_right and has_checkpoint and is_by_stop
     if it.kind == "file":
         return is_at_a_stop and it.name == "table" and it.ours.startswith(it.theirs)
     return is_at_a_stop and it.kind in TRAINING and it.theirs is None
