@@ -36,7 +36,8 @@ _FILE: Final = re.compile(
 )
 """Megatron's files that may be anywhere, and logs, curves, checksums, code and the job's flags."""
 _FOLDER: Final = re.compile(
-    r"(\w+[_-])?(logs?|cache)|tensorboard|wandb|mlruns|(torch_)?profiles?|\.cache|__pycache__"
+    r"(\w+[_-])?logs?|tensorboard|wandb|mlruns|(torch_)?profiles?|__pycache__"
+    r"|(\.|(data|datasets?|index|hf|triton|inductor|compile|kernel)[_-])?cache"
 )
 _MARKER: Final = re.compile(
     r"[._]?(done|completed?|finished|ready|saved|success|uploaded|marker|latest)(\.txt)?"

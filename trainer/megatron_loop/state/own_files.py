@@ -131,7 +131,7 @@ class SaveTree:
             for entry in entries:
                 if has_shards and entry.name.endswith(".distcp"):
                     continue
-                is_folder = entry.is_dir(follow_symlinks=False)
+                is_folder = entry.is_dir(follow_symlinks=False) or self._leads_out(entry)
                 if number := _ITERATION.search(entry.name):
                     is_checkpoint = has_checkpoints and entry.name == f"iter_{number[1]}"
                     # A script may count its steps from 0.
@@ -142,6 +142,17 @@ class SaveTree:
                     path = Path(entry.path)
                     if not self.harmless.by_name(path, is_folder=is_folder):
                         yield path, is_folder
+
+    def _leads_out(self, entry: os.DirEntry[str]) -> bool:
+        """Return whether this is a link from --save to a folder that is not listed otherwise."""
+        if not entry.is_symlink():
+            return False
+        save = self.harmless.save
+        link = Path(entry.path)
+        target = Path(os.path.realpath(link))
+        is_first = link.parent.resolve().is_relative_to(save)
+        is_outside = not (target.is_relative_to(save) or save.is_relative_to(target))
+        return is_first and is_outside and os.path.isdir(target)  # noqa: PTH112
 
 
 class SavedFiles:

@@ -131,6 +131,7 @@ def megatron(tmp_path, monkeypatch):
         ("inside", "iter_{:07}/ema/__0_0.distcp"),
         ("inside", "ema/iter_{:07}/mp_rank_00/model_optim_rng.pt"),
         ("inside", "iter_{:07}/replay_cache/buffer.pt"),
+        ("inside", "ema_cache/{}.safetensors"),
         ("before", "sampler_state.json"),
         ("after", "a/b/c/latest.pt"),
         ("after", "iter_{:07}/mp_rank_00/phase"),
@@ -210,6 +211,14 @@ def test_a_file_of_only_some_saves_is_forgotten_late_even_after_a_restart():
     loop = Loop(5)
     assert loop.train(5 * SAVES_TO_FORGET + 1) == found
     assert loop.train(5 * SAVES_TO_FORGET + 6) == OwnFiles()
+
+
+def test_a_linked_folder_is_searched_without_going_in_circles():
+    Path("scratch").mkdir()
+    for link, target in {"saved/ema": "../scratch", "scratch/self": ".", "saved/up": ".."}.items():
+        Path(link).symlink_to(target)
+    found = Loop().train(6, writes("ema/weights.pt", with_a_program))
+    assert found.files == (str(Path("saved/ema/weights.pt").absolute()),)
 
 
 def test_a_copy_of_a_live_file_is_state():
