@@ -30,7 +30,6 @@ from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.interruption import in_background
 from everstep.trainer.megatron_loop.state.kept_checkpoints import (
     KeptCheckpoints,
-    remove_partial_non_persistent,
     remove_repeated_non_persistent,
 )
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
@@ -78,6 +77,7 @@ class Saves:
         self._kept = KeptCheckpoints(assignment.config.checkpoint.location, loaded)
         self._has_retention = False
         """Whether Megatron has shown that it deletes older checkpoints."""
+        self._retain_interval: int | None = None
         self.spike_since: Callable[[], int | None] = lambda: None
         """Returns the first step of a loss spike that is not over, if there is one."""
         self._retained = retained
@@ -102,7 +102,7 @@ class Saves:
             self._folder.save_begins(step)
             self._kept.save_begins(iteration, self.unsaved, is_extra=iteration not in self.unsaved)
         if folder := self._idle_non_persistent_folder():
-            remove_partial_non_persistent(folder, None)
+            self._kept.remove_partial_non_persistent(folder, None)
 
     def exists(self, step: int) -> bool:
         """Return whether an earlier plan has completed the checkpoint of `step`."""
@@ -185,10 +185,8 @@ class Saves:
         self._may_repeat_save = False
         config = self._assignment.config
         load = config.megatron.load
-        if load.renumbers and is_same_folder(load.folder, config.checkpoint.location):
-            # The tracker may still name the base model.
-            return False
-        is_saved = self._assignment.rank == 0 and self._folder.adopt(step)
+        has_base = load.renumbers and is_same_folder(load.folder, config.checkpoint.location)
+        is_saved = self._assignment.rank == 0 and self._folder.adopt(step, has_base=has_base)
         if is_saved:
             self._say(f"Iteration {step + 1} was saved before the failure, and is not saved again.")
         if not self._agree([SAVED] * is_saved):
@@ -209,6 +207,7 @@ class Saves:
             # Megatron would delete the last non-persistent iteration from --save itself.
             return 0
         self._has_retention = True
+        self._retain_interval = interval
         iteration = self._kept.displace(tracked, step + 1, interval)
         if not iteration or self._is_retained(iteration):
             return 0
@@ -224,8 +223,10 @@ class Saves:
 
     def _non_persistent_begins(self, iteration: int) -> None:
         self.newest_non_persistent = iteration - 1
+        if self._assignment.rank == 0 and _flag("non_persistent_global_ckpt_dir"):
+            self._kept.non_persistent_begins(iteration)
         if folder := self._idle_non_persistent_folder():
-            remove_partial_non_persistent(folder, iteration)
+            self._kept.remove_partial_non_persistent(folder, iteration)
             if self._assignment.snapshots.restore is not None:
                 remove_repeated_non_persistent(folder, iteration)
             if not self._is_in_spike():
@@ -312,7 +313,7 @@ class Saves:
             # A snapshot on disk or an extra checkpoint may be the last state before the spike.
             if not is_in_spike:
                 if self._has_retention:
-                    self._kept.remove_extra(step + 1, self._retained)
+                    self._kept.remove_extra(step + 1, self._retained, self._retain_interval)
                 files.remove_up_to(assignment.config.checkpoint.location, step)
             self._kept.remove_partial()
 

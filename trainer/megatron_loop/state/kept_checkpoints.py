@@ -24,7 +24,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
     tracked_iteration,
 )
-from everstep.elastic.checkpoint.skipped import SKIPPED, move_into
+from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, move_into
 from everstep.trainer.megatron_loop.state.save_record import SaveRecord
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
@@ -115,11 +115,12 @@ class KeptCheckpoints:
             self._busy.update(deleted)
             record.unfinished.update(deleted)
 
-    def remove_extra(self, before: int, spared: int | None) -> None:
+    def remove_extra(self, before: int, spared: int | None, retain_interval: int | None) -> None:
         """Remove the extra checkpoints that the one of iteration `before` has made needless."""
         with self._editing() as record:
             record.extra -= {spared}
-            outdated = {each for each in record.extra - self._busy if each < before}
+            older = (each for each in record.extra - self._busy if each < before)
+            outdated = [each for each in older if not record.is_permanent(each, retain_interval)]
         for iteration in outdated:
             with suppress(OSError):
                 self._remove(iteration, shutil.rmtree)
@@ -135,6 +136,27 @@ class KeptCheckpoints:
                         record.unfinished.discard(iteration)
                 elif iteration != latest_iteration(self._location):
                     self._remove(iteration, self._clear_away)
+
+    def non_persistent_begins(self, iteration: int) -> None:
+        """Record a save in a directory that other jobs may use too."""
+        with self._editing() as record:
+            record.non_persistent.add(iteration)
+
+    def remove_partial_non_persistent(self, location: str, spared: int | None) -> None:
+        """Remove the run's partial non-persistent checkpoints, while it writes none but `spared`.
+
+        Megatron keeps the newest directories there, and would delete a checkpoint in their favor.
+        """
+        with self._editing() as record, suppress(OSError):
+            own = set(iterations(location))
+            if Path(location) != Path(self._location, NON_PERSISTENT):
+                own &= record.non_persistent
+            for iteration in own - {spared, latest_iteration(location)}:
+                folder = folder_of(location, iteration)
+                if not stored_at(folder).is_complete:
+                    shutil.rmtree(folder)
+                    _say_removed(folder)
+            record.non_persistent &= {spared}
 
     def _clear_away(self, folder: Path) -> None:
         if stored_at(folder).format and looks_whole(folder):
@@ -184,20 +206,8 @@ class KeptCheckpoints:
         record.substitutes = stored.substitutes | record.substitutes
         record.extra |= stored.extra - self._busy
         record.unfinished |= stored.unfinished
+        record.non_persistent |= stored.non_persistent
         record.before_extra = record.before_extra or stored.before_extra
-
-
-def remove_partial_non_persistent(location: str, spared: int | None) -> None:
-    """Remove the partial non-persistent checkpoints, while none but `spared` is being written.
-
-    Megatron keeps the newest directories there, and would delete a checkpoint in favor of these.
-    """
-    with suppress(OSError):
-        for iteration in set(iterations(location)) - {spared, latest_iteration(location)}:
-            folder = folder_of(location, iteration)
-            if not stored_at(folder).is_complete:
-                shutil.rmtree(folder)
-                _say_removed(folder)
 
 
 def remove_repeated_non_persistent(location: str, iteration: int) -> None:

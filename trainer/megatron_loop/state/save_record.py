@@ -23,6 +23,8 @@ class SaveRecord(msgspec.Struct):
     """The checkpoint that the tracker would name without the extra ones."""
     unfinished: set[int] = set()
     """The directories that were being written or deleted, and so may be partial."""
+    non_persistent: set[int] = set()
+    """The saves that the run has begun in a --non-persistent-global-ckpt-dir, and may have left."""
 
     def begin(self, iteration: int, missing: Collection[int], *, is_extra: bool) -> None:
         """Give a save its role. The script's saves in `missing` are lost or still pending."""

@@ -169,3 +169,24 @@ def test_an_interrupted_save_that_torchrun_has_completed_is_not_deleted(job):
     job.start()
     assert job.save(10) == [5, 10]
     assert iterations(job.folder / SKIPPED) == [100]
+
+
+def test_a_retain_interval_that_is_added_later_keeps_the_extra_saves_at_its_multiples(job):
+    job.flags.save_retain_interval = None
+    job.save(6, 7, 12)
+    job.flags.save_retain_interval = 6
+    job.start()
+    assert job.save(15) == [6, 12, 15]
+
+
+def test_only_the_runs_own_partial_saves_are_removed_from_a_shared_directory(job, monkeypatch):
+    monkeypatch.setattr(saves.Saves, "_remove_superseded_snapshots", Mock())
+    shared = job.folder / "shared"
+    job.flags.non_persistent_ckpt_type = "global"
+    job.flags.non_persistent_global_ckpt_dir = str(shared)
+    folder_of(shared, 500).mkdir(parents=True)
+    job.saves._non_persistent_begins(4)
+    folder_of(shared, 4).mkdir()
+    job.start()
+    job.save(5)
+    assert iterations(shared) == [500]
