@@ -14,6 +14,7 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
+from everstep.elastic.leader.last_resort import messages_in, with_discard_note
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
     AGENTS,
@@ -346,8 +347,10 @@ async def _end_in_place_of_leader(
 
     If the job turns out to have a leader, return None and leave the ending to that leader.
     """
+    found = await store.get_prefix(job_prefix(job))
     lease = await store.lease(lease_seconds)
     stop = Stop(f"{ASKED}, and no controller was left", "interrupted", saves, StoppedBy.COMMAND)
+    stop = with_discard_note(stop, messages_in(job, found.values))
     try:
         guard = Guard(leader_key(job), await store.create(leader_key(job), b"everstep stop", lease))
         await store.create(key_of(job, stop), encode(stop), guard=guard)

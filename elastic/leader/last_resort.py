@@ -9,8 +9,10 @@ agents write their snapshots to disk. It uses none of the controller's code, whe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+
+from msgspec import structs
 
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of, leader_key, stop_key
 from everstep.elastic.protocol.messages import (
@@ -109,6 +111,44 @@ def _is_stalled(node: NodeProgress, plan: Plan) -> bool:
     return node.stall is not None and node.stall.generation == plan.generation
 
 
+def messages_in(job: str, values: Mapping[str, bytes]) -> list[StoreMessage]:
+    """Decode a job's keys as far as possible."""
+    stored = []
+    for key, value in values.items():
+        # A value that cannot be decoded may be the very error.
+        with suppress(Exception):
+            if (message := decode(job, key, value)) is not None:
+                stored.append(message)
+    return stored
+
+
+def with_discard_note(stop: Stop, stored: Sequence[StoreMessage]) -> Stop:
+    """Add what an ending without a controller costs on Megatron's loop, as the store shows it."""
+    plan = None
+    with suppress(ValueError):
+        plan = history_of(stored).newest()
+    if plan is None or plan.snapshots is None:
+        return stop
+    statuses = [it for node in stored if isinstance(node, NodeProgress) for it in node.statuses]
+    steps = [(plan.generation, plan.resume_step - 1)]
+    steps += [(it.committed_in, it.committed) for it in statuses]
+    steps += [(it.trained.generation, it.trained.step) for it in statuses if it.trained]
+    _, trained = max(steps)
+    checkpoints = plan.checkpoint, *(it.finalized.checkpoint for it in statuses if it.finalized)
+    on_disk = [it.step for it in checkpoints if it and it.step <= trained]
+    if plan.generation == 1:
+        on_disk.append(plan.resume_step - 1)
+    count = trained - max(on_disk, default=-1)
+    if not count:
+        return stop
+    note = f"up to {count} iteration{'s' * (count > 1)}"
+    if not on_disk:
+        note = f"what was not saved by iteration {trained + 1}"
+    if stop.saves_snapshots or stop.outcome == "failed":
+        note += ", unless the agents write a snapshot"
+    return structs.replace(stop, reason=f"{stop.reason}; this discards {note}")
+
+
 class LastResort:
     """Counts the errors of the controller `name`, paces its attempts, and ends the job if due."""
 
@@ -133,14 +173,11 @@ class LastResort:
             # The other controller may be sound. If not, it gets here too.
             return None
         stored: list[StoreMessage] = [self.request] if self.request else []
-        for key, value in values.items():
-            # A value that cannot be decoded may be the very error.
-            with suppress(Exception):
-                if (message := decode(job, key, value)) is not None:
-                    stored.append(message)
+        stored += messages_in(job, values)
         stop = self._patience.after_error(stored, error, now)
         if stop is None or key_of(job, stop) in values:
             return stop
+        stop = with_discard_note(stop, stored)
         with suppress(AlreadyExists):
             await store.create(key_of(job, stop), encode(stop), guard=guard)
         return None

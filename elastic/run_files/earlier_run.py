@@ -36,6 +36,7 @@ from everstep.elastic.run_files.lines import (
     read_backward,
     read_summary,
 )
+from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.run_dir import INPUTS, JOURNAL, STEPS
 from everstep.ntp.layout.ranges import Range
 
@@ -127,7 +128,7 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
             case _:
                 pass
     steps = islice(read_backward(run_dir / STEPS, _Line), RECENT_LINES)
-    outcome = read_summary(run_dir).get("outcome", journal.finish and journal.finish.outcome)
+    outcome = journal.finish.outcome if journal.finish else read_summary(run_dir).get("outcome")
     return EarlierRun(
         job=begun.job or None,
         settings=begun.settings or {},
@@ -154,7 +155,7 @@ def _suggests_training(entry: JournalEntry) -> bool:
 
 
 def read_config(run_dir: Path) -> Mapping[str, Any]:
-    """Return the settings of a run's last start by section, or {} if they cannot be read."""
+    """Return the settings of a run's last start by section, or {} if it has no readable ones."""
     with suppress(OSError):
         return _read_config(run_dir)
     return {}
@@ -168,7 +169,7 @@ def _read_config(run_dir: Path) -> Mapping[str, Any]:
         if isinstance(cause := error.__context__, OSError) and is_transient(cause):
             raise cause from None
         return {}
-    return found if isinstance(found, dict) else {}
+    return found if isinstance(found, dict) and is_ours(run_dir, INPUTS[0]) else {}
 
 
 def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:

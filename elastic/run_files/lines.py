@@ -29,6 +29,7 @@ import msgspec
 
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, entry_from_json
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.run_files.ownership import is_ours
 
 Record = TypeVar("Record")
 OpenFile = Callable[[Path], io.RawIOBase]
@@ -172,9 +173,11 @@ def read_journal(run_dir: Path) -> Iterator[JournalEntry]:
 
 
 def read_summary(run_dir: Path) -> dict[str, Any]:
-    """Return the summary of a run, or {} if it is missing or unreadable."""
+    """Return the summary of a run, or {} if it is missing, unreadable or the user's."""
     path = run_dir / "summary.json"
     try:
+        if not is_ours(run_dir, path.name):
+            return {}
         return parse(path.read_bytes(), dict[str, Any], str(path))
     except (OSError, DamagedFile):
         return {}

@@ -22,8 +22,11 @@ from everstep.health.error_causes import signs_in
 Data = TypeVar("Data")
 Message = TypeVar("Message", bound=Struct)
 SECRET_NAME = re.compile(
-    r"TOKEN(?!IZER)|SECRET|PASS|_PWD|CREDENTIAL|KEY|AUTH(?!OR)|COOKIE|WEBHOOK|_DSN|_PAT$|JWT"
-    r"|AUTHORIZATION|SIGNATURE|^SIG$|CONNECTION_STRING",
+    r"TOKEN(?!IZER)|SECRET|_PWD|CREDENTIAL|AUTH(?!OR)|COOKIE|WEBHOOK|_DSN|_PAT$|JWT"
+    r"|AUTHORIZATION|SIGNATURE|^SIG$|CONNECTION_STRING|PASS(W|PHRASE|CODE)"
+    # These must end a word, but need not begin one, as in SSHPASS, APIKEY and accessKeyId.
+    r"|((?<!COM)(?<!BY)PASS|(?<!MON)(?<!TUR)KEY(S|ID|DATA)?)(?![A-Z])"
+    r"|(?-i:([Pp]ass|[Kk]ey)[A-Z])",
     re.I,
 )
 OF_TRAINING = re.compile(
@@ -51,9 +54,13 @@ BEARER = re.compile(r"(?<=Bearer )[\w.~+/=-]{16,}")
 PLAIN_WORDS = re.compile("[A-Za-z ]+")
 OF_LIBRARIES = re.compile(
     "(CUDA|CUBLAS|CUDNN|NCCL|OFI_NCCL|FI|UCX|GLOO|NVSHMEM|NVTE|TRITON|OMP|MKL|TOKENIZERS"
-    "|TORCH|PYTORCH|TORCHDYNAMO|TORCHINDUCTOR)_"
+    "|TORCH|PYTORCH|TORCHDYNAMO|TORCHINDUCTOR|KMP|GOMP|OPENBLAS|NUMEXPR|MALLOC|TF_CPP|LC)_"
+    "|PYTHON(UNBUFFERED|WARNINGS|HASHSEED|FAULTHANDLER|DONTWRITEBYTECODE|IOENCODING|PATH)$"
+    r"|(HF|HUGGINGFACE|TRANSFORMERS|XDG)_(\w+_)?(HOME|CACHE|OFFLINE|VERBOSITY|WARNINGS)$"
+    "|HF_HUB_(EN|DIS)ABLE_|WANDB_(MODE|DIR|CACHE_DIR|PROJECT|ENTITY|SILENT|DISABLED|CONSOLE)$"
+    "|(TF_ENABLE_ONEDNN_OPTS|TIKTOKEN_CACHE_DIR|TQDM_DISABLE|MPLBACKEND|TMPDIR|TZ|LANG)$"
 )
-"""The prefixes of the variables whose values may be stored."""
+"""The prefixes and names of the variables whose values may be stored."""
 ERROR_FIELD = re.compile(r"error|traceback|detail|reason|problem|defect|why_\w+|relaunch")
 """The fields in which a worker's messages may quote an error."""
 REDACTED = "[redacted]"
@@ -165,7 +172,7 @@ def _redacted(data: Any, secrets: list[str]) -> Any:
 def _redacted_text(text: str, secrets: list[str]) -> str:
     for secret in filter(text.__contains__, secrets):
         hidden = text.replace(secret, REDACTED)
-        # With KEYRING_BACKEND=memory, "out of memory" must still be recognized.
+        # With KEY_STORE=memory, "out of memory" must still be recognized.
         if not PLAIN_WORDS.fullmatch(secret) or signs_in(hidden) == signs_in(text):
             text = hidden
     text = IN_QUERY.sub(lambda it: f"{it[1]}={REDACTED}" if _names_secret(it[1]) else it[0], text)

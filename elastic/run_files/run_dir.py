@@ -15,6 +15,9 @@ from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
+from uuid import uuid4
+
+from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.run_files import ownership
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
@@ -112,6 +115,23 @@ def check_free(path: Path) -> None:
             f"{path} already contains a run ({', '.join(taken)}). Choose another --run-dir, or "
             "move that directory."
         )
+
+
+def set_aside(path: Path, inputs: Iterable[str]) -> dict[str, str]:
+    """Rename the user's files that have replaced a run's inputs, and return their new names."""
+    names = ownership.foreign(path, inputs) if ownership.is_ours(path, JOURNAL) else []
+    renamed = {}
+    for file in (path / name for name in names):
+        # One that cannot be read may be the run's own, from a teammate's start.
+        if file.is_file() and os.access(file, os.R_OK):
+            with suppress(FileNotFoundError):
+                # Another node may do the same, so the file is taken before its content names it.
+                taken = file.rename(file.with_stem(f"{file.stem}.yours-{uuid4().hex}"))
+                content = bytes(taken.readlink()) if taken.is_symlink() else taken.read_bytes()
+                kept = file.with_stem(f"{file.stem}.yours-{xxh3_64_hexdigest(content)}")
+                is_edited = kept.exists() and kept.read_bytes() != taken.read_bytes()
+                renamed[file.name] = (taken if is_edited else taken.rename(kept)).name
+    return renamed
 
 
 def check_usable(path: Path, inputs: Iterable[str]) -> None:

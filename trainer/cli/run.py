@@ -96,7 +96,7 @@ def run_and_exit(
     from everstep.trainer.config.file import ConfigError
     from everstep.trainer.launch.earlier_facts import settings_that_hold
     from everstep.trainer.launch.local import run_job
-    from everstep.trainer.launch.loop_choice import default_run_dir
+    from everstep.trainer.launch.loop_choice import default_run_dir, note_default_run_dir
     from everstep.trainer.launch.prepare import RunRefused
     from everstep.trainer.launch.process_role import Existing
     from everstep.trainer.launch.resume import own_run_dir
@@ -104,6 +104,8 @@ def run_and_exit(
 
     run_dir = run_dir and own_run_dir(loaded, run_dir)
     existing = Existing.REFUSE if new else Existing.RESUME
+    if follows_save:
+        note_default_run_dir(loaded)
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:
             loaded = with_earlier_correction(loaded, settings_that_hold(target))
@@ -113,6 +115,7 @@ def run_and_exit(
             loaded = relaunched(loaded, ended.relaunch)
             if follows_save:
                 target = default_run_dir(loaded) or target
+                note_default_run_dir(loaded)
             target = own_run_dir(loaded, target)
             ended = run_job(loaded, injected, target, loaded.job)
     except (RunRefused, ConfigError) as error:

@@ -22,6 +22,7 @@ from everstep.trainer.config.megatron_checks import is_of_own_loop
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_named
 from everstep.trainer.launch.megatron.flags import Flags
+from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
 from everstep.trainer.launch.megatron.source_search import names_a_loop
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.resume import has_everstep_checkpoints, loop_of_run
@@ -86,6 +87,12 @@ def default_run_dir(config: RunConfig) -> Path | None:
     """
     location = Path(config.checkpoint.location)
     return location / "run" if location.is_absolute() else None
+
+
+def note_default_run_dir(config: RunConfig) -> None:
+    """Let the same command find that directory again, even if it cannot read the script then."""
+    if config.on_megatron_loop:
+        leave_pointer(config.script.called, config.checkpoint.location)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,6 +29,7 @@ from everstep.elastic.run_files.run_dir import (
     JOURNAL,
     check_usable,
     read_inputs,
+    set_aside,
 )
 from everstep.trainer.config.megatron_checks import changed_settings
 from everstep.trainer.config.run import RunConfig
@@ -97,8 +98,12 @@ def _check_run_dir(run: RunSpec, role: Role) -> None:
     """Raise RunRefused if a file of the user is where the run needs one of its own."""
     # A job may start while the storage fails, since each replacement is checked again.
     with suppress(OSError):
+        inputs = [*run.inputs, CODE_FILE] if run.code else [*run.inputs]
+        for name, kept in set_aside(run.run_dir, inputs).items():
+            warning = f"The run needs its own {run.run_dir / name}, so yours is now {kept}."
+            print(f"WARNING: {warning}", file=sys.stderr)
         try:
-            check_usable(run.run_dir, [*run.inputs, CODE_FILE] if run.code else run.inputs)
+            check_usable(run.run_dir, inputs)
         except ForeignFile as error:
             if role.nodes or not is_ours(run.run_dir, JOURNAL):
                 raise RunRefused(str(error)) from None

@@ -16,6 +16,7 @@ import yaml
 from tests.add_ons import add_on, how_to_install
 from tests.e2e.scripts.command import run_script
 from tests.e2e.scripts.test_megatron_lm import BASE, SCRIPT, STEPS
+from tests.run_settings import write_settings
 
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
 
@@ -87,7 +88,7 @@ def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):
 def test_a_run_that_has_begun_stays_on_its_loop(tmp_path):
     (tmp_path / "run").mkdir()
     (tmp_path / "run/steps.jsonl").write_text('{"step": 0}\n')
-    (tmp_path / "run/config.yaml").write_text("script: {loop: megatron}")
+    write_settings(tmp_path / "run/config.yaml", "script: {loop: megatron}")
     job, _ = dry_run(tmp_path, "", STEPS)
     assert job["script"]["loop"] == "megatron" and "fallback" not in job["script"]
 

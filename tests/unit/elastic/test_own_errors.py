@@ -1,18 +1,24 @@
 """everstep's own errors are retried and logged in moderation, and end only a job that is idle."""
 
+from unittest.mock import Mock
+
 import pytest
 from builders import job_shape
 from clusters import start
 from msgspec.structs import replace
 
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.leader import last_resort
 from everstep.elastic.leader.last_resort import Patience
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
+    Finalized,
     NodeProgress,
     Quiesce,
     ScriptEnded,
     ScriptRaised,
+    Stop,
     StopRequested,
     WorkerStatus,
 )
@@ -77,3 +83,11 @@ def test_an_error_that_recurs_is_logged_ever_more_rarely(caplog):
         with errors.contained("A probe"):
             raise KeyError(number)
     assert [record.exc_info[1].args[0] for record in caplog.records] == [1, 2, 4, 8, 16]
+
+
+@pytest.mark.parametrize(("saved", "note"), [(5, ""), (1, "; this discards up to 4 iterations")])
+def test_an_ending_without_a_controller_counts_what_it_discards(monkeypatch, saved, note):
+    plan = Mock(generation=1, resume_step=0, checkpoint=None)
+    monkeypatch.setattr(last_resort, "history_of", lambda _: Mock(newest=lambda: plan))
+    stored = job(5, finalized=Finalized(CheckpointId(saved, 1), RANKS[0], 0))
+    assert last_resort.with_discard_note(Stop("", "interrupted"), stored).reason == note

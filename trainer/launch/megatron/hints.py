@@ -14,6 +14,7 @@ from msgspec import structs
 from everstep.elastic.launch.code import Code
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import CODE_FILE
+from everstep.health.error_causes import ErrorCause, cause_in
 from everstep.health.formatting import gist
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
@@ -25,9 +26,9 @@ from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron.first_save import (
     given_save,
     has_new_arguments,
-    save_of_bridge,
 )
 from everstep.trainer.launch.megatron.flags import Flags, check_against_flags, without_hooks
+from everstep.trainer.launch.megatron.hidden_runs import has_similar_run, named_save, pointed_save
 from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
@@ -43,9 +44,7 @@ def hint_for_command(
 ) -> Flags:
     """Return the facts of the read, or else of the run or the command line. Raises ModelRefused."""
     flags, error = _try_read(read, script)
-    may_miss_run = (
-        bool(error) and may_guess and not (run_dir or is_dry_run) and _may_hide_run(script)
-    )
+    may_miss_run = may_guess and not (run_dir or is_dry_run) and _may_hide_run(script, flags, error)
     if may_miss_run:
         flags, error = _try_read(read, script)
     failure = error or _failure_in(flags)
@@ -54,7 +53,8 @@ def hint_for_command(
         why = earlier.get("megatron", {}).get("why_no_hooks")
         # The read of the run's first start may have failed by chance.
         return without_hooks(script, why, flags.plain_load) if why else flags
-    save = flags.own_save or given_save(script) or save_of_bridge(script)
+    known_save = flags.own_save or ("" if run_dir else pointed_save(script))
+    save = known_save or named_save(script)
     run_dir = run_dir or (Path(save, "run") if save else None)
     guess = _guess(read, script, run_dir) if may_guess else None
     if guess is not None:
@@ -62,32 +62,44 @@ def hint_for_command(
     if error and is_dry_run:
         # Its job file would keep the level `restarts` after the error is fixed.
         raise Inconclusive(f"{error}\nA start would run this command at the level `restarts`.")
-    if error and may_miss_run:
+    if may_miss_run and not known_save:
         raise Inconclusive(
-            f"{error}\nThe read has failed twice, and only the script knows its --save, so the job "
-            "might start over on top of a run. Repeat the command when that error is gone, or "
+            f"{failure}\nThe read has failed twice, and only the script knows its --save, so the "
+            "job might start over on top of a run. Repeat the command when that error is gone, or "
             "give --run-dir, which for an existing run is the folder `run` in its --save."
         )
     if error:
         flags.notes.append(f"WARNING: {error}")
+    run_dir = run_dir or _latest_in_runs(script)
     if run_dir and flags.plain_load is None:
         flags.settings["megatron"] |= _earlier_plain_facts(script, run_dir)
     return structs.replace(flags, own_save=save or None)
 
 
-def _may_hide_run(script: Script) -> bool:
+def _may_hide_run(script: Script, flags: Flags, error: str) -> bool:
     """Return whether a command without --run-dir may have a run that only a read would find."""
+    failure = error or _failure_in(flags)
+    if not failure or flags.own_save:
+        return False
     if count_accelerators() == 0:
         # Only a run with hooks lies in its --save, and that needs GPUs.
         return False
-    if save := given_save(script) or save_of_bridge(script):
-        # The script may add to that name.
-        return not read_config(Path(save, "run")) and any(Path(save).glob("*/run/config.yaml"))
+    if save := named_save(script):
+        return not read_config(Path(save, "run")) and has_similar_run(script)
     # A command whose read always fails has had its runs here.
-    latest = max(Path("runs").glob(f"{job_name(script)}-[0-9]*"), default=None)
+    latest = _latest_in_runs(script)
     earlier = read_config(latest) if latest else {}
     why = earlier.get("megatron", {}).get("why_no_hooks") or ""
-    return not (why.startswith(_UNREADABLE) and earlier["script"]["path"] == script.path)
+    if why.startswith((_UNREADABLE, failure)):
+        return False
+    # After an outage of a server or of storage, an earlier read may well have succeeded.
+    return cause_in(failure) is ErrorCause.STORAGE or has_similar_run(script)
+
+
+def _latest_in_runs(script: Script) -> Path | None:
+    latest = max(Path("runs").glob(f"{job_name(script)}-[0-9]*"), default=None)
+    is_same = latest and read_config(latest).get("script", {}).get("path") == script.path
+    return latest if is_same else None
 
 
 def _earlier_plain_facts(script: Script, run_dir: Path) -> dict[str, Any]:

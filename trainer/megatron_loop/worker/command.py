@@ -36,6 +36,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.error_causes import ErrorCause
+from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu
 from everstep.trainer.megatron_loop.base.children import end_orphans, exit_like_child, receive
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost, set_variables
@@ -130,10 +131,17 @@ class _Command:
         assignment = self._assignment
         config = assignment.config
         is_restart = assignment.plan.generation > 1
+        run_dir = assignment.spec.error_file.parent.parent
         arguments = None
         try:
             choice = choose(config.megatron.resume_arguments, is_restart=is_restart)
-            refusal = "" if choice.arguments else why_not_to_start(config, is_restart=is_restart)
+            refusal = (
+                "" if choice.arguments else why_not_to_start(config, run_dir, is_restart=is_restart)
+            )
+        except ModelRefused as error:
+            last_line = str(error).strip().rpartition("\n")[2]
+            problem = f"a failed check of whether the script resumes ({last_line})"
+            self._link.send(ScriptRaised(*self._sender, 0, problem, str(error)))
         except OSError as error:
             problem = f"unreadable checkpoints ({type(error).__name__}: {error})"
             self._link.send(ScriptRaised(*self._sender, 0, problem, problem))

@@ -5,14 +5,19 @@ from __future__ import annotations
 import os
 import re
 from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
 
 import msgspec
 
 from everstep.elastic.checkpoint.megatron_tracker import (
+    TRACKER,
     DamagedTracker,
     iterations,
     latest_iteration,
 )
+from everstep.elastic.run_files.earlier_run import read_config
+from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
 from everstep.trainer.config.megatron import is_same_folder
@@ -21,37 +26,74 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script.plain_load import PlainLoad, on_command_line
 
+_MAY_RESUME: Final = re.compile(
+    r"(?!--no[-_]|--adlr)(?=-|[\w.+]+=)[\w.+-]*(resum|restore|continue|auto.?load)"
+    r"|--(config|cfg)([-_](file|path|name))?(=|$)|.*\.(ya?ml|toml)$"
+)
+"""An argument by which a script may resume, whatever Megatron's flags say."""
 
-def why_not_to_start(config: RunConfig, *, is_restart: bool) -> str:
-    """Return how the unchanged command would overwrite its run, or "". Raises OSError."""
+
+def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> str:
+    """Return how the unchanged command would overwrite its run, or "".
+
+    Raises OSError or ModelRefused if the checkpoints or the script cannot be read.
+    """
     megatron = config.megatron
     script = config.script.called
     assert script is not None
     if (megatron.why_no_hooks or "").startswith(ENDS_EARLY):
         return ""
     load = on_command_line(script.arguments)
-    if megatron.plain_save and megatron.protection != "restarts":
+    is_read = bool(megatron.plain_save) and megatron.protection != "restarts"
+    if megatron.plain_save and is_read:
         if megatron.resumes_by_itself or not _newest_in(megatron.plain_save):
             return ""
         if load is None or load.resumes or load.save != megatron.plain_save:
             load = PlainLoad(megatron.plain_save, None)
         # Many scripts load their --save as soon as that has a checkpoint.
         load = _read_again(script) or load
+    elif any(map(_MAY_RESUME.match, script.arguments)):
+        return ""
     if load is None or load.resumes:
         return ""
     newest = _newest_in(load.save)
     if not newest or _first_iteration(load) == newest:
         return ""
-    if is_same_folder(load.folder, load.save) and not is_restart:
+    is_first_start = not (is_restart or _has_saved_before(config, run_dir, load.save))
+    if is_first_start and is_same_folder(load.folder, load.save):
         # At a run's first start, the flags say what the user wants of the checkpoints there.
         return ""
-    return (
+    refusal = (
         f"--save {load.save} has a checkpoint of iteration {newest}, but the command would not "
         f"resume from it, and may overwrite the run. To resume, give --load {load.save} without "
         "--finetune, --ckpt-step or --override-ckpt-iteration, or set "
         "megatron.protection=restarts and megatron.resume_arguments (docs/launchers.md). To start "
         "over, choose another --save"
     )
+    if is_read:
+        return refusal
+    return (
+        f"{refusal}. everstep has not read the script, and judges by its flags alone. If it "
+        "resumes by itself, let megatron.resume_arguments repeat a flag, as in "
+        f"'--save {{newest:{load.save}:{TRACKER}}}'"
+    )
+
+
+def _has_saved_before(config: RunConfig, run_dir: Path, save: str) -> bool:
+    """Return whether `save` was written since the same command began in another runs/NAME-TIME."""
+    name = f"{config.job}-{'[0-9]' * 8}-*"
+    if not run_dir.match(name):
+        return False
+    command = config.script.path, tuple(config.script.arguments)
+    for other in {*run_dir.parent.glob(name)} - {run_dir}:
+        with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            if (other / INPUTS[0]).stat().st_mtime < Path(save, TRACKER).stat().st_mtime:
+                earlier = read_config(other)
+                script = earlier.get("script", {})
+                is_same = (script.get("path"), tuple(script.get("arguments", ()))) == command
+                if is_same and earlier.get("megatron", {}).get("plain_save") in (None, save):
+                    return True
+    return False
 
 
 def _first_iteration(load: PlainLoad) -> int:
@@ -74,12 +116,15 @@ class _Read(msgspec.Struct):
     """The part of a read's result that says what the script loads."""
 
     plain_load: PlainLoad | None = None
+    has_failed: bool = False
+    settings: dict[str, Any] = {}
 
 
 def _read_again(script: Script) -> PlainLoad | None:
     function = "everstep.trainer.inspection.megatron_script:read"
     question = msgspec.json.encode((script, os.environ.get("CUDA_VISIBLE_DEVICES"), ()))
     doing = f"checking that {script.path} resumes"
-    with suppress(ModelRefused, OSError):
-        return run_in_subprocess(function, question, _Read, doing, script.wrapper).plain_load
-    return None
+    read = run_in_subprocess(function, question, _Read, doing, script.wrapper)
+    if read.has_failed and read.plain_load is None:
+        raise ModelRefused(read.settings["megatron"]["why_no_hooks"])
+    return read.plain_load

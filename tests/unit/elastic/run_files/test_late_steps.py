@@ -35,6 +35,7 @@ from everstep.trainer.views.compare import compare_runs
 from everstep.trainer.views.event_text import describe
 from everstep.trainer.views.live import view
 from everstep.trainer.views.status import render
+from tests.run_settings import write_settings
 
 Entry = dict[str, Any]
 FIRST = 50_000
@@ -306,6 +307,6 @@ def test_a_run_that_moved_in_is_compared_from_its_first_step(tmp_path: Path, loo
         (tmp_path / name).mkdir()
         lines = ({"step": n, "loss": 1.0, "sample_digest": str(n)} for n in range(first, 6))
         (tmp_path / name / "steps.jsonl").write_text("".join(f"{json.dumps(n)}\n" for n in lines))
-        (tmp_path / name / "config.yaml").write_text(f"script: {{loop: {loop}}}")
+        write_settings(tmp_path / name / "config.yaml", f"script: {{loop: {loop}}}")
     found = compare_runs(tmp_path / "whole", tmp_path / "moved", 0.0)
     assert (found.equal, found.from_step) == ((True, 3) if loop == "megatron" else (False, None))

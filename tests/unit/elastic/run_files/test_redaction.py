@@ -9,9 +9,11 @@ import pytest
 from everstep.elastic.protocol.messages import Relaunch, ScriptRaised
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.redaction import (
+    is_harmless,
     redacted,
     secrets_of_command,
     secrets_of_environment,
+    secrets_of_variables,
 )
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.error_causes import cause_in
@@ -46,7 +48,7 @@ def secrets(monkeypatch):
         "HF_TOKEN": "hush-ecc-1",
         "SLACK_WEBHOOK_URL": "https://chat.invalid/services/hush",
         "STORAGE_CONNECTION_STRING": "AccountName=a;AccountKey=hush-key",
-        "KEYRING_BACKEND": "memory",
+        "KEY_STORE": "memory",
     }
     monkeypatch.setattr("os.environ", variables)
 
@@ -90,3 +92,15 @@ def test_a_rank_reports_its_error_without_secrets_but_its_facts_unchanged(secret
     with rank, worker:
         AgentLink(rank).send(raised("bad hush-flag"))
         assert worker.recv_bytes() == msgspec.msgpack.encode([raised("bad [redacted]")])
+
+
+def test_a_word_that_only_contains_pass_or_key_names_no_secret():
+    secret = {"PGPASSWORD", "SSHPASS", "DB_PASS", "APIKEY", "accessKeyId", "API_KEY2"}
+    names = secret | {"COMPASS_ROOT", "KEYCLOAK_USER", "PASSAGES", "MONKEY_PATCH"}
+    assert secrets_of_variables({name: name for name in names}) == secret
+
+
+def test_common_variables_are_stored_but_not_the_secrets_of_their_libraries():
+    stored = {"HF_HOME", "WANDB_MODE", "PYTHONUNBUFFERED", "TF_CPP_MIN_LOG_LEVEL", "KMP_AFFINITY"}
+    names = stored | {"HF_TOKEN", "HF_ENDPOINT", "WANDB_API_KEY", "LANGFUSE_SK"}
+    assert {name for name in names if is_harmless(name, "value")} == stored

@@ -18,6 +18,7 @@ from everstep.elastic.run_files.time_breakdown import time_breakdown_of
 from everstep.trainer.cli.main import app
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status import StatusReader, watched
+from tests.run_settings import write_settings
 
 Entries = list[dict[str, Any]]
 START: dict[str, Any] = {"event": "start", "at": 99.0, "job": "demo"}
@@ -213,7 +214,7 @@ def test_status_and_report_have_the_same_figures(
     for step in (0, 10):
         lines[step] |= {"valid_loss": 2.25, "valid_seconds": 5.0, "seconds": 6.0}
     write(tmp_path, BEGUN, lines)
-    (tmp_path / "config.yaml").write_text("train: {steps: 80}")
+    write_settings(tmp_path / "config.yaml", "train: {steps: 80}")
     printed = CliRunner().invoke(app, ["status", str(tmp_path)], env={"COLUMNS": "80"}).output
     # 60 steps of a second are left, and 6 validations of 5.
     stats = ("19/79", "4,096", "90 s", "3.00e-04", "2.2500 (step 10)", "replica 1 (node1)")

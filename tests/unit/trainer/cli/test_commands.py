@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch.exit_codes import ExitCode
+from tests.run_settings import write_settings
 
 COMMANDS = get_command(app).commands  # type: ignore[attr-defined]
 
@@ -46,7 +47,7 @@ def test_the_exit_codes_in_a_help_exist(name: str) -> None:
     [(["stop"], "journal.jsonl is missing"), (["drain", "0"], "This job is local")],
 )
 def test_stop_and_drain_read_a_run_directory(words: list[str], said: str, tmp_path: Path) -> None:
-    (tmp_path / "config.yaml").write_text(DEMO.read_text())
+    write_settings(tmp_path / "config.yaml", DEMO.read_text())
     ended = CliRunner().invoke(app, [words[0], str(tmp_path), *words[1:]])
     assert said in ended.output
 

@@ -23,6 +23,7 @@ from everstep.trainer.cli import torchrun_options
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.first_save import shared_run_dir
+from tests.run_settings import write_settings
 
 COMMANDS = get_command(app).commands
 
@@ -272,5 +273,5 @@ def test_nodes_meet_in_save_unless_the_run_began_elsewhere(
     monkeypatch.chdir(tmp_path)
     Path("runs/gpt").mkdir(parents=True)
     earlier = {"script": {"arguments": ["--save", "/old", "--save-interval", "9"]}}
-    Path("runs/gpt/config.yaml").write_text(yaml.safe_dump(earlier))
+    write_settings(Path("runs/gpt/config.yaml"), yaml.safe_dump(earlier))
     assert shared_run_dir(Script("gpt.py", tuple(arguments.split()), 0)) == Path(expected)

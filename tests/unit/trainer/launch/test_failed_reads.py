@@ -5,14 +5,23 @@ from unittest.mock import Mock
 
 import pytest
 import yaml
+from msgspec import structs
 
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron import hints
-from everstep.trainer.launch.megatron.flags import Flags
+from everstep.trainer.launch.megatron.flags import Flags, without_hooks
+from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
+from everstep.trainer.launch.prepare import all_settings
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
+from tests.run_settings import write_settings
+from tests.unit.trainer.launch.test_hints import config_of, saves
 
-OUTAGE = Inconclusive("503 from the tokenizer's server")
+OUTAGE = Inconclusive("ConnectionError: 503 from the tokenizer's server")
+BUG = Inconclusive("KeyError: 'SLURM_PROCID'")
+ENDED = structs.replace(
+    without_hooks(Script("/train.py", (), 8), "it hung; fix it"), has_failed=True
+)
 
 
 @pytest.fixture(autouse=True)
@@ -28,10 +37,11 @@ def hint(*arguments, reads=OUTAGE, run_dir=None):
     return hints.hint_for_command(read, script, run_dir, may_guess=True, is_dry_run=False)
 
 
-def has_run(folder, **megatron):
+def has_run(folder, *arguments, **megatron):
     Path(folder).mkdir(parents=True)
-    settings = {"script": {"path": "/train.py", "loop": "megatron"}, "megatron": megatron}
-    Path(folder, "config.yaml").write_text(yaml.safe_dump(settings))
+    script = {"path": "/train.py", "loop": "megatron", "arguments": arguments}
+    settings = {"script": script, "megatron": megatron}
+    write_settings(Path(folder, "config.yaml"), yaml.safe_dump(settings))
 
 
 def test_a_read_is_repeated_if_only_it_can_find_the_run():
@@ -40,10 +50,31 @@ def test_a_read_is_repeated_if_only_it_can_find_the_run():
 
 
 @pytest.mark.parametrize("arguments", [(), ("--save", "saved")])
-def test_a_second_failure_refuses_a_job_that_may_have_a_run(arguments):
-    has_run("saved/small/run")
-    with pytest.raises(Inconclusive, match=r"503 .*\n.*give --run-dir"):
-        hint(*arguments)
+@pytest.mark.parametrize("folder", ["saved/small", "saved-lr3", "saved/gpt/seed1"])
+@pytest.mark.parametrize("read", [BUG, ENDED])
+def test_a_second_failure_refuses_a_job_that_may_have_a_run(arguments, folder, read):
+    has_run(f"{folder}/run", *arguments)
+    with pytest.raises(Inconclusive, match=r"(KeyError|hung).*\n.*give --run-dir"):
+        hint(*arguments, reads=[read, read])
+
+
+def test_a_new_unreadable_command_starts_except_in_an_outage():
+    has_run("saved2/run", "--save", "saved2")
+    for arguments in ("--config", "c.yaml"), ("--save", "saved"):
+        assert hint(*arguments, reads=BUG).settings["megatron"]["why_no_hooks"]
+    with pytest.raises(Inconclusive, match="give --run-dir"):
+        hint("--config", "c.yaml")
+
+
+def test_a_failed_read_follows_the_pointer_of_the_same_command(tmp_path):
+    save = tmp_path / "far/from/any/search"
+    config = config_of(saves(str(save)))
+    (save / "run").mkdir(parents=True)
+    write_settings(save / "run/config.yaml", yaml.safe_dump(all_settings(config)))
+    leave_pointer(config.script.called, config.checkpoint.location)
+    assert hint().settings["checkpoint"]["location"] == str(save)
+    with pytest.raises(Inconclusive, match="give --run-dir"):
+        hint("--train-iters", "200", reads=BUG)
 
 
 def test_a_job_that_cannot_miss_its_run_starts_without_hooks():

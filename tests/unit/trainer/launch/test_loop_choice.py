@@ -18,6 +18,7 @@ from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
 from everstep.trainer.script import snapshot
+from tests.run_settings import write_settings
 
 RELEASED_RUN = Path(__file__).parents[3] / "released/3005860/megatron/runs/focal"
 TRAIN = {"steps": 100, "global_batch_size": 8, "micro_batch_size": 1, "seq_length": 8}
@@ -69,7 +70,7 @@ class Machine:
     def has_run(self, run_dir, settings):
         run_dir.mkdir(parents=True)
         (run_dir / "steps.jsonl").write_text('{"step": 0}\n')
-        (run_dir / "config.yaml").write_text(yaml.safe_dump(settings))
+        write_settings(run_dir / "config.yaml", yaml.safe_dump(settings))
 
 
 @pytest.fixture

@@ -63,6 +63,7 @@ from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
 from everstep.trainer.megatron_loop.state.snapshot_layout import Index
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import snapshot
+from tests.run_settings import write_settings
 
 WHOLE = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/saved/iter_0000004"
 
@@ -146,8 +147,9 @@ class Job:
         )
         (self.run_dir / "steps.jsonl").write_text(f'{{"step": {steps - 1}}}\n' if steps else "")
         (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
-        (self.run_dir / "config.yaml").write_text(
-            yaml.safe_dump({"script": {"loop": loop}, "checkpoint": self.settings["checkpoint"]})
+        write_settings(
+            self.run_dir / "config.yaml",
+            yaml.safe_dump({"script": {"loop": loop}, "checkpoint": self.settings["checkpoint"]}),
         )
 
     def has_snapshot(self, snapshot_id):

@@ -36,6 +36,7 @@ from everstep.trainer.data.own_loop.corpus import load_corpus
 from everstep.trainer.launch import local, prepare
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.model.own_loop.resume_invariants import resume_invariants, softmax_rows
+from tests.run_settings import write_settings
 
 CONFIG = load(DEMO, ["model.num_layers=1", "model.hidden_size=64", "model.ffn_hidden_size=8"])
 SMALL = ("--set", "model.num_layers=1", "--set", "model.hidden_size=64")
@@ -76,7 +77,7 @@ def run_dir(tmp_path: Path) -> Path:
     (target / "steps.jsonl").write_text("".join(steps))
     config = CONFIG.model_dump(mode="json")
     config["store"].pop("password")
-    (target / "config.yaml").write_text(yaml.safe_dump(config))
+    write_settings(target / "config.yaml", yaml.safe_dump(config))
     return target
 
 

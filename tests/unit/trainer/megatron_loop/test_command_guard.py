@@ -1,9 +1,11 @@
 """A command does not run without hooks where it would overwrite its run, or ignore its skips."""
 
+import os
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+import yaml
 
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.health.error_causes import ErrorCause
@@ -13,10 +15,14 @@ from everstep.trainer.launch.megatron.flags import config_of_flags, without_hook
 from everstep.trainer.megatron_loop.adapter import reading
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.rank.rank import Rank
-from everstep.trainer.megatron_loop.worker import command_guard
+from everstep.trainer.megatron_loop.worker import command, command_guard
+from everstep.trainer.megatron_loop.worker.command_resume import choose
+from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script.plain_load import PlainLoad
+from tests.run_settings import write_settings
 
 SAVES = "--save-interval 4 --save saved"
+RUN = Path("runs/train-20270102-120000")
 
 
 @pytest.fixture(autouse=True)
@@ -30,13 +36,14 @@ def checkpoints(tmp_path, monkeypatch):
 def halts(line, read=None, *, is_restart=True, why="it has its own loop"):
     script = Script(str(Path("train.py").absolute()), tuple(line.split()), 1)
     config = config_of_flags(script, without_hooks(script, why, read))
-    return bool(command_guard.why_not_to_start(config, is_restart=is_restart))
+    return command_guard.why_not_to_start(config, RUN, is_restart=is_restart)
 
 
 @pytest.mark.parametrize(
     ("line", "at_first_start"),
     [
         (SAVES, True),
+        (f"{SAVES} --no-resume --vocab-file v.json --data-path resumes", True),
         (f"{SAVES} --load base", True),
         (f"{SAVES} --load staged --finetune", True),
         (f"{SAVES} --load saved --finetune", False),
@@ -46,7 +53,7 @@ def halts(line, read=None, *, is_restart=True, why="it has its own loop"):
 )
 def test_a_command_that_does_not_resume_halts(line, at_first_start):
     assert halts(line)
-    assert halts(line, is_restart=False) == at_first_start
+    assert bool(halts(line, is_restart=False)) == at_first_start
 
 
 @pytest.mark.parametrize(
@@ -61,6 +68,9 @@ def test_a_command_that_does_not_resume_halts(line, at_first_start):
         "checkpoint.save=saved",
         "checkpoint.save=saved checkpoint.load=saved/iter_0000008",
         "--save saved --resume",
+        f"{SAVES} --auto-resume",
+        f"{SAVES} --config c.json",
+        f"job.yaml {SAVES}",
     ],
 )
 def test_a_command_that_may_resume_or_has_nothing_to_overwrite_starts(line):
@@ -80,7 +90,7 @@ def test_a_torn_tracker_still_protects_the_checkpoints():
 @pytest.mark.parametrize(("load", "must_halt"), [("saved", False), ("base", True), (None, True)])
 def test_a_second_read_decides_for_a_script_that_chooses_its_load(monkeypatch, load, must_halt):
     monkeypatch.setattr(command_guard, "_read_again", lambda _: load and PlainLoad("saved", load))
-    assert halts("", PlainLoad("saved", "base")) == must_halt
+    assert bool(halts("", PlainLoad("saved", "base"))) == must_halt
 
 
 def test_a_script_is_not_read_again_if_it_resumes_or_has_saved_nothing(monkeypatch):
@@ -100,3 +110,32 @@ def test_an_unread_exec_costs_the_hooks_only_without_pending_skips(skips):
     Rank._check_exec(rank, assignment)
     (report,) = rank._link.send.call_args.args
     assert (report.relaunch is None) == (report.cause is ErrorCause.REFUSAL) == bool(skips)
+
+
+def test_a_halt_by_the_flags_alone_gives_a_way_out():
+    setting = halts(SAVES).partition("flags alone")[2].split("'")[1]
+    assert choose(setting, is_restart=False).arguments == ("--save", str(Path("saved").absolute()))
+
+
+@pytest.mark.parametrize(
+    ("more", "has_saved", "must_halt"), [("", True, True), ("", False, False), (" -x", True, False)]
+)
+def test_a_requeue_in_a_new_run_directory_is_no_first_start(more, has_saved, must_halt):
+    line = f"{SAVES} --load saved --finetune"
+    earlier = Path("runs/train-20270101-120000")
+    earlier.mkdir(parents=True)
+    script = {"path": str(Path("train.py").absolute()), "arguments": line.split()}
+    write_settings(earlier / "config.yaml", yaml.safe_dump({"script": script}))
+    os.utime(earlier / "config.yaml" if has_saved else Path("saved", TRACKER), (1, 1))
+    assert bool(halts(line + more, is_restart=False)) == must_halt
+
+
+def test_a_failed_second_read_is_an_ordinary_failed_attempt(monkeypatch):
+    monkeypatch.setattr(command_guard, "run_in_subprocess", Mock(side_effect=Inconclusive("503")))
+    monkeypatch.setattr(command, "share", Mock())
+    script = Script("/train.py", (), 1)
+    config = config_of_flags(script, without_hooks(script, "why", PlainLoad("saved", "base")))
+    worker = Mock(_assignment=Mock(config=config, plan=Mock(generation=2)), _sender=(2, None))
+    assert command._Command._choose_resume(worker) is None
+    (report,) = worker._link.send.call_args.args
+    assert "503" in report.error and report.cause is not ErrorCause.REFUSAL

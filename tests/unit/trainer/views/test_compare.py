@@ -12,6 +12,7 @@ from rich.console import Console
 
 from everstep.elastic.run_files.lines import DamagedFile
 from everstep.trainer.views.compare import Comparison, compare_runs, render
+from tests.run_settings import write_settings
 
 
 def step_lines(count: int = 5) -> list[dict[str, Any]]:
@@ -192,7 +193,7 @@ def test_settings_that_differ_are_named_and_do_not_decide(first: Path, tmp_path:
     other = write(tmp_path / "other", step_lines())
     assert "a config.yaml is missing" in printed(compare_runs(first, other, 0.0))
     for folder, tensor in (first, 2), (other, 4):
-        (folder / "config.yaml").write_text(f"job: a\nparallel: {{tensor: {tensor}}}")
+        write_settings(folder / "config.yaml", f"job: a\nparallel: {{tensor: {tensor}}}")
     found = compare_runs(first, other, 0.0)
     assert found.equal and found.settings == {"parallel.tensor": (2, 4)}
     assert "parallel.tensor: 2 and 4" in printed(found)
@@ -218,7 +219,7 @@ def test_steps_that_left_samples_are_compared_by_their_samples(tmp_path: Path) -
 
 
 def test_megatron_runs_are_compared_by_iteration(first: Path) -> None:
-    (first / "config.yaml").write_text("script: {loop: megatron}")
+    write_settings(first / "config.yaml", "script: {loop: megatron}")
     steps = step_lines(4)
     steps[2] |= {"loss": 9.0, "sample_digest": "other"}
     shown = printed(against(first, steps))

@@ -17,6 +17,7 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from everstep.trainer.views.charts import MOST_POINTS, Point, Series, loss_chart
 from everstep.trainer.views.report import MOST_ROWS, report
+from tests.run_settings import write_settings
 from tests.unit.elastic.run_files.test_goodput import Run
 
 Entries = list[dict[str, Any]]
@@ -97,7 +98,7 @@ def test_a_page_is_whole_and_asks_for_nothing(tmp_path: Path) -> None:
     lines = steps(10)
     lines[4]["loss"] = None
     write(tmp_path / "run", journal, lines)
-    (tmp_path / "run" / "config.yaml").write_text(f"job: {NASTY}")
+    write_settings(tmp_path / "run" / "config.yaml", f"job: {NASTY}")
     page = report(tmp_path / "run", tmp_path / "run")
     tags = _Tags()
     tags.feed(page)
@@ -240,7 +241,7 @@ def test_report_and_status_hide_the_secrets_of_the_command(
     ended = {"event": "finish", "at": 101.0, "outcome": "halted", "reason": " ".join(arguments)}
     write(tmp_path, [{"event": "start", "at": 100.0}, ended], [])
     settings = {"script": {"arguments": [*harmless, *arguments]}}
-    (tmp_path / "config.yaml").write_text(json.dumps(settings))
+    write_settings(tmp_path / "config.yaml", json.dumps(settings))
     page = report(tmp_path)
     assert all(word in page for word in harmless)
     for text in page, CliRunner().invoke(app, ["status", str(tmp_path), "--json"]).output:
@@ -261,7 +262,7 @@ def test_report_hides_the_secrets_of_any_setting(tmp_path: Path) -> None:
         "model": {"options": {"api_key": "hush-4"}},
         "store": {"key": "client.key"},
     }
-    (tmp_path / "config.yaml").write_text(json.dumps(settings))
+    write_settings(tmp_path / "config.yaml", json.dumps(settings))
     page = report(tmp_path)
     assert "hush" not in page and "client.key" in page
 
