@@ -8,6 +8,8 @@ import pytest
 
 from everstep.elastic.metrics.targets import write_target
 from everstep.elastic.run_files import ownership
+from everstep.elastic.run_files.earlier_run import read_earlier
+from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.ownership import ForeignFile, clear_for_demo
 from everstep.elastic.run_files.run_dir import (
     INPUTS,
@@ -18,6 +20,7 @@ from everstep.elastic.run_files.run_dir import (
     read_inputs,
     release,
     reopen,
+    set_aside,
     write_missing,
 )
 from everstep.elastic.run_files.trained import TrainedFile
@@ -175,3 +178,25 @@ def test_demo_replaces_an_earlier_releases_demo_and_its_own(tmp_path):
             clear_for_demo(run)
             assert contents(run).keys() == mine | {ownership.DEMO_MARK}
             assert not (run / "checkpoints/iter_0000006").exists()
+
+
+def test_settings_that_a_script_dumps_at_every_start_are_kept_once(tmp_path):
+    plant(tmp_path, "config.yaml")
+    assert not set_aside(tmp_path, CONFIG)
+    run = shutil.copytree(FROZEN, tmp_path / "run")
+    for text in "lr: 1", "lr: 1", "lr: 2":
+        (run / "config.yaml").write_text(text)
+        assert set_aside(run, CONFIG)
+        check_usable(run, CONFIG)
+    assert sorted(it.read_text() for it in run.glob("config.*")) == ["lr: 1", "lr: 2"]
+
+
+def test_a_users_files_say_nothing_about_the_run(tmp_path):
+    run = shutil.copytree(FROZEN, tmp_path / "run")
+    completed = read_earlier(run).completed
+    (run / "config.yaml").write_text("megatron: /opt/Megatron-LM")
+    other = "saved" if completed else "completed"
+    (run / "summary.json").write_text(f'{{"outcome": "{other}"}}')
+    assert (read_earlier(run).config, read_earlier(run).completed) == ({}, completed)
+    plant(run, "summary.json")
+    assert not read_summary(run)
