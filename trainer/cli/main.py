@@ -168,7 +168,8 @@ def status(
             "plan), `pods` (why Kubernetes pods have no agent), `slowest_nodes` and "
             "`slowest_devices` (step times relative to peers), `snapshot_copies`, "
             "`snapshot_interval`, `snapshot_interval_cause`, `snapshot_buffers`, "
-            "`snapshot_overhead`, `why_no_snapshots`, `script_error`, `guests` and `why_no_guests` "
+            "`snapshot_overhead`, `why_no_snapshots`, `reset_state` (what a resume has lost of the "
+            "script's own files), `script_error`, `guests` and `why_no_guests` "
             "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "
             "`wanted_reason` (after scaling), and `leader` and `standbys` (from etcd).",
         ),
