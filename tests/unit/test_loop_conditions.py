@@ -52,6 +52,8 @@ FILES_THAT_MAY_ASK = {
     "trainer/selftest/demo/comparison.py",
     # Only Megatron's loop has this worker, which reads that loop's field of a plan.
     "elastic/worker/restarts.py",
+    # This ends a job without the controller's code, and so without its classes for each loop.
+    "elastic/leader/last_resort.py",
     # The data types that have a field for only one of the loops.
     "elastic/planning/job_shape.py",
     "elastic/protocol/plan.py",

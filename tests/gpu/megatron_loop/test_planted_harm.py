@@ -34,14 +34,14 @@ def clear_the_run_directory():
     run_dir.check_free = check_free
 
 
-def take_every_save_for_extra():
+def retain_no_checkpoint():
     from everstep.trainer.megatron_loop.state.save_record import SaveRecord
 
-    SaveRecord.begin = lambda record, iteration, *_, **__: record.extra.add(iteration)
+    SaveRecord.is_permanent = lambda *_: False
 
 
 def test_lost_files_and_a_lost_checkpoint_are_caught(tmp_path):
-    bugs = clear_the_run_directory, take_every_save_for_extra
+    bugs = clear_the_run_directory, retain_no_checkpoint
     harm = harm_of(tmp_path, *bugs, flags="--save-retain-interval 4")
     assert "run/logs/slurm-1.out was deleted" in harm
     assert "saved/iter_0000004 lost files" in harm and "iter_0000002" not in harm
