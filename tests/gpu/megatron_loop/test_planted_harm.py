@@ -37,6 +37,7 @@ def clear_the_run_directory():
 def retain_no_checkpoint():
     from everstep.trainer.megatron_loop.state.save_record import SaveRecord
 
+    SaveRecord.begin = lambda record, iteration, *_, **__: record.extra.add(iteration)
     SaveRecord.is_permanent = lambda *_: False
 
 
