@@ -29,7 +29,7 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_history import history_of
 from everstep.elastic.run_files.own_errors import Backoff
 from everstep.elastic.store.port import AlreadyExists, Guard, Store
-from everstep.health.formatting import duration
+from everstep.health.formatting import counted, duration
 
 ENDING_ERRORS = 3
 """The number of errors after which a job that is to end does so without its controller."""
@@ -141,7 +141,7 @@ def with_discard_note(stop: Stop, stored: Sequence[StoreMessage]) -> Stop:
     count = trained - max(on_disk, default=-1)
     if not count:
         return stop
-    note = f"up to {count} iteration{'s' * (count > 1)}"
+    note = f"up to {counted(count, 'iteration')}"
     if not on_disk:
         note = f"what was not saved by iteration {trained + 1}"
     if stop.saves_snapshots or stop.outcome == "failed":

@@ -36,7 +36,7 @@ from everstep.elastic.planning.megatron.planner import State
 from everstep.elastic.protocol.attempts import Response
 from everstep.elastic.protocol.journal.job import HaltEntry
 from everstep.elastic.protocol.messages import Relaunch, SaveRequested, ScriptEnded
-from everstep.health.formatting import duration
+from everstep.health.formatting import counted, duration
 
 WRITING_FRACTION = 0.25
 """The final fraction of checkpoint.grace_seconds that is reserved for writing the in-memory
@@ -308,7 +308,7 @@ class MegatronEnding:
         # After SIGTERM, the agents also write snapshots of their own accord.
         is_terminated = job.ending is not None and job.ending.is_urgent
         may_have_more = is_terminated and self._saves.is_on and state is None
-        count = "1 iteration" if trained == kept + 1 else f"{trained - kept} iterations"
+        count = counted(trained - kept, "iteration")
         since = f" after iteration {kept + 1}" if kept >= 0 else ""
         return f"; this discards {'up to ' * may_have_more}{count}{since}"
 

@@ -233,7 +233,7 @@ class SaveWatch:
             reports = self._votes.cast("own files", [report]).result().words
             ballot = []
             if self._assignment.rank == 0:
-                # The controller hears of it before any rank can go on, and fail.
+                # This is sent to the controller before any rank can continue, and fail.
                 self._adopt(self._decide(moment, Report.of_all(reports), is_last=is_last))
                 ballot.append(msgspec.json.encode((self._judge.record, self._verdict)).decode())
             (verdict,) = self._votes.cast("verdict on files", ballot).result().words

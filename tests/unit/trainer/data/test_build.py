@@ -250,3 +250,4 @@ def test_checksums_of_a_removed_data_set_are_replaced(tmp_path: Path) -> None:
         data_set.build_set(texts(tmp_path), tmp_path / "set", RULES, 1)
         for suffix in "bin", "idx", "json":
             (tmp_path / f"set.{suffix}").unlink()
+        assert (tmp_path / "set.sums").exists()
