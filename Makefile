@@ -298,10 +298,10 @@ include tests/chaos.mk
 
 ## Installing and cleaning
 
-system-tools: ## Install g++, Slurm, Prometheus and Chromium, without which some tests are skipped (Debian)
+system-tools: ## Install g++, Slurm, libfuse, Prometheus and Chromium, without which some tests are skipped (Debian)
 	$(SUDO) apt-get update -q
 	$(APT_INSTALL) $(if $(shell command -v g++),,g++) slurmctld slurmd slurm-client munge \
-		prometheus prometheus-alertmanager chromium
+		libfuse3-dev pkg-config iproute2 prometheus prometheus-alertmanager chromium
 
 conda-install: $(COMMIT_STAMP) ## Install the last commit into .venv-conda (needs micromamba)
 

@@ -1,0 +1,1 @@
+"""Shared storage for tests: each node has its own mount of one folder, which can fail."""

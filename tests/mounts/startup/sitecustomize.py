@@ -1,0 +1,28 @@
+"""Runs in each Python process of a job on mounts, as does the emulator's file of this name."""
+
+import os
+import runpy
+import threading
+from pathlib import Path
+
+FOLDER = Path(os.environ["MOUNTS_FOLDER"])
+
+
+def note_name(thread, plain=threading.Thread._bootstrap_inner):
+    """The kernel knows only the ids of Python's threads."""
+    with (FOLDER / "threads.txt").open("a") as file:
+        file.write(f"{os.getpid()}\t{threading.get_native_id()}\t{thread.name}\n")
+    plain(thread)
+
+
+def span_networks(links):
+    """NCCL has a fabric of its own, but an abstract socket exists in only one network namespace."""
+    links.Links._address = lambda self, rank: f"{FOLDER}/{self.name[:12]}-{rank}"
+
+
+threading.Thread._bootstrap_inner = note_name
+runpy.run_path(str(Path(__file__).parents[2] / "emulator/startup/sitecustomize.py"))
+if {"MOUNTS_HAVE_NETWORK", "EMULATED_GPUS"} <= os.environ.keys():
+    from everstep.trainer.emulator.imports import after_import
+
+    after_import("everstep.trainer.emulator.nccl.links", span_networks)
