@@ -69,6 +69,7 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
+from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
     AlreadyExists,
@@ -137,7 +138,7 @@ class Agent:
         self._make_disk = make_disk
         self._make_hardware = make_hardware
         self._make_snapshots = make_snapshots
-        _storage_faults(spec).start(spec.faults)
+        Threads().submit(_storage_faults(spec).start, spec.faults)
         self._asked_to_leave = asyncio.Event()
         self._must_exit, self._leader_is_alive = asyncio.Event(), asyncio.Event()
         self._snapshots: SnapshotKeeper | None = None
@@ -165,6 +166,12 @@ class Agent:
             life.machine.fault_has_fired,
             life.machine.devices.outage,
         )
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether the agent is certain to be registered. Any thread may ask."""
+        life = self._life
+        return life is not None and not life.is_over and life.lease_seconds > 0
 
     def drain(self) -> None:
         """Ask the agent to hand over the node's work and exit."""
@@ -506,7 +513,8 @@ class _Life:
         self._has_new_faults = True
         self._processes.faults.append(fault)
         self._hardware.add_fault(fault)
-        _storage_faults(self._spec).expect(fault)
+        if fault.targets_storage:
+            Threads().submit(_storage_faults(self._spec).expect, fault)
         self.deliver(events.FaultAdded(_injected(fault), order, fault.at_step is not None))
 
     async def _after(self, happens: Callable[[], Awaitable[Any]], event: Event) -> None:

@@ -31,7 +31,7 @@ from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.redaction import redacted, with_redacted_errors
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.run_files.threads import OptionalCalls
 from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import HeartbeatLost, ProcessExited
 from everstep.health.events import DeviceId
@@ -159,6 +159,7 @@ class NodeProcesses:
         self._deliver = deliver
         self._call = call
         self._errors = ErrorLog(spec.logs)
+        self._files = OptionalCalls(LOG_SECONDS)
         self._processes: dict[Member, _Process] = {}
         # Process groups of ended workers, until nothing is left of them.
         self._left: set[int] = set()
@@ -314,7 +315,7 @@ class NodeProcesses:
         self._liveness.ended(member.device, member.incarnation)
         del self._processes[member]
         exited = ProcessExited(*member, status, "")
-        with self._errors.contained("Reading a dead worker's log"), suppress(TimeoutError):
-            exited = Threads().submit(read_exit, *member, status, process.log).result(LOG_SECONDS)
+        with self._errors.contained("Reading a dead worker's log"):
+            exited = self._files.run(read_exit, *member, status, process.log) or exited
         exited = ProcessExited(**redacted(asdict(exited), self._spec.secrets))
         self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now(), step))

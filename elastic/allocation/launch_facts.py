@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
 import msgspec
 
-from everstep.elastic.allocation.node_rendezvous import StartFolder
+from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.planning.job_shape import LaunchedNodes
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -20,6 +20,7 @@ from everstep.elastic.protocol.journal.requests import (
     ScaleRevertedEntry,
 )
 from everstep.elastic.protocol.messages import DrainRequested, ScaleRequested, StoreMessage
+from everstep.elastic.run_files.polling import Changes
 
 VARIABLE = "_EVERSTEP_LAUNCH"
 
@@ -53,8 +54,15 @@ def with_launch_facts(run: RunSpec, environment: Mapping[str, str]) -> RunSpec:
         run,
         shape=replace(run.shape, launched=facts.nodes, bad_hosts=facts.bad_hosts),
         restart=restart,
-        is_superseded=lambda: folder.successor() is not None,
+        is_superseded=_successor_check(folder),
     )
+
+
+def _successor_check(folder: StartFolder) -> Callable[[], bool]:
+    """Return a function that tells whether the launch is superseded, cheap enough for each line."""
+    following = folder.following().path
+    changes = Changes([following], STALE_SECONDS)
+    return lambda: (following.exists() or changes.are_likely()) and folder.successor() is not None
 
 
 def standing_requests(journal: Iterable[JournalEntry]) -> tuple[StoreMessage, ...]:

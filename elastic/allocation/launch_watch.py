@@ -23,11 +23,16 @@ from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeInf
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
 from everstep.elastic.protocol.keys import AGENTS, agent_key, job_prefix, leader_key, start_key
 from everstep.elastic.run_files.own_errors import ErrorLog
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.run_files.polling import Changes
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.etcd_client import ATTEMPT_SECONDS
 from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 1.0
+CALM_SECONDS = 10.0
+"""The time between two reads of the run directory while the node gets its news from etcd."""
+FENCE_SECONDS = 30.0
+"""The longest silence of etcd that a node without the run directory trains through."""
 SUPERSEDED = End(
     NODES_LOST, "failed: The job has continued without this node's etcd.", meets_again=True
 )
@@ -54,24 +59,45 @@ class LaunchWatch:
         self._nodes = nodes
         self._members = members
         self._silent_seconds = silent_seconds
-        self._read_at = time.monotonic()
+        self._unanswered_since = math.inf
+        """When the node began the first look at the run directory that has not succeeded."""
         self._is_closed = threading.Event()
 
     def follow_folder(
-        self, on_end: Callable[[End], object], errors: ErrorLog, *, is_server: bool
+        self,
+        on_end: Callable[[End], object],
+        errors: ErrorLog,
+        is_calm: Callable[[], bool],
+        *,
+        is_server: bool,
     ) -> None:
         """Touch the heartbeat and look for the launch's end, until `close`. Run it in a thread."""
         folder = self._folder
         seconds = LOOK_SECONDS * (1 if is_server else 1 + self._nodes / 200)
+        changes = Changes([folder.path / "end.json", folder.following().path], CALM_SECONDS)
+        is_readable = True
+        end = None
         while not self._is_closed.wait(seconds):
             with errors.contained("Watching the run directory"):
-                end = folder.read(End) or (SUPERSEDED if folder.successor() else None)
+                self._unanswered_since = min(self._unanswered_since, time.monotonic())
+                if changes.are_likely() or not (is_readable and is_calm()):
+                    is_readable, end = self._look()
                 if end is not None and not self._is_closed.is_set():
                     on_end(end)
                 elif is_server and self.has_store:
                     folder.show_life()
-                if folder.is_readable():
-                    self._read_at = time.monotonic() + seconds
+                if is_readable:
+                    self._unanswered_since = math.inf
+
+    def _look(self) -> tuple[bool, End | None]:
+        """Return whether the storage answers, and the launch's end if it has one."""
+        folder = self._folder
+        try:
+            names = {path.name for path in folder.path.iterdir()}
+        except OSError:
+            return False, None
+        end = folder.read(End) if "end.json" in names else None
+        return True, end or (SUPERSEDED if folder.successor() else None)
 
     def close(self) -> None:
         """Stop following the run directory."""
@@ -114,16 +140,24 @@ class LaunchWatch:
         """Wait until this node has lost both the run directory and etcd."""
         # Attempts are counted instead of time, since the whole job may have been suspended.
         attempts = 0
-        while attempts * ATTEMPT_SECONDS < self._silent_seconds / 2:
-            await asyncio.sleep(LOOK_SECONDS)
-            try:
-                if self._lacks_folder:
-                    await asyncio.wait_for(store.get(start_key(self._job)), ATTEMPT_SECONDS)
+        seconds = min(FENCE_SECONDS, self._silent_seconds / 2)
+        while True:
+            if time.monotonic() < self._unanswered_since + LOOK_SECONDS or await self._answers(
+                store
+            ):
                 attempts = 0
-            except TimeoutError:
-                attempts += 1
-                if await most_are_dead(self._members):
-                    return
+                await asyncio.sleep(LOOK_SECONDS)
+                continue
+            attempts += 1
+            has_lasted = attempts * ATTEMPT_SECONDS >= seconds
+            if (has_lasted or await most_are_dead(self._members)) and self._lacks_folder:
+                return
+
+    async def _answers(self, store: Store) -> bool:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(store.get(start_key(self._job)), ATTEMPT_SECONDS)
+            return True
+        return False
 
     async def until_outnumbered(self, store: Store, launched: Set[int]) -> None:
         """Wait until this node has lost the run directory, and its etcd most of the nodes."""
@@ -132,7 +166,7 @@ class LaunchWatch:
 
     @property
     def _lacks_folder(self) -> bool:
-        return time.monotonic() > self._read_at + STALE_SECONDS
+        return time.monotonic() > self._unanswered_since + STALE_SECONDS
 
     async def _is_minority(self, store: Store, launched: Set[int]) -> bool:
         with suppress(TimeoutError):
@@ -144,12 +178,11 @@ class LaunchWatch:
 
     async def is_superseded(self, seconds: float) -> bool:
         """Return whether a later launch has the job. Waits up to `seconds` for the storage."""
-        loop = asyncio.get_running_loop()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while not await loop.run_in_executor(Threads(), self._folder.is_readable):
+                while not await in_thread(self._folder.is_readable):
                     await asyncio.sleep(LOOK_SECONDS)
-                return await loop.run_in_executor(Threads(), self._folder.successor) is not None
+                return await in_thread(self._folder.successor) is not None
         return False
 
     async def until_superseded(self) -> None:
@@ -159,7 +192,7 @@ class LaunchWatch:
 
     async def _others_live(self) -> bool:
         try:
-            return await asyncio.get_running_loop().run_in_executor(Threads(), self._folder.lives)
+            return await in_thread(self._folder.lives)
         except OSError:
             # A heartbeat that cannot be read proves nothing.
             return True

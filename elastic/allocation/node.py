@@ -38,6 +38,7 @@ from everstep.elastic.allocation.slurm_stops import SlurmStops
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.launch.init_process import init_duties
+from everstep.elastic.launch.installed_files import avoid_installed_files
 from everstep.elastic.launch.job_end import END_SECONDS, cancel, wait_until_over
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessSpec
 from everstep.elastic.launch.run_spec import RunSpec
@@ -114,6 +115,7 @@ async def serve_node(work: NodeWork, notify: Notify) -> JobOver | End | None:
     Returns None if the node has left the job. Raises any error that prevents the node's agent,
     controller or etcd from joining.
     """
+    avoid_installed_files()
     return await _Node(work, notify).run()
 
 
@@ -383,10 +385,15 @@ class _Node:
             self._watch.follow_folder,
             lambda end: self._loop.call_soon_threadsafe(self._end, end),
             ErrorLog(self._work.run.logs),
+            self._is_calm,
             is_server=bool(self._work.controller),
         )
         # This thread is never joined, because the file system may hang.
         threading.Thread(target=follow, daemon=True).start()
+
+    def _is_calm(self) -> bool:
+        """Return whether the agent is at work and reaches etcd. Any thread may call this."""
+        return self._agent is not None and self._agent.has_lease and not self._signal.done()
 
     def _start_watching(self, store: Store) -> None:
         work = self._work
@@ -410,6 +417,10 @@ class _Node:
                 # This ends no launch, which may be doing well without this node.
                 if self._agent is not None and not self._signal.done():
                     self._agent.stop_training()
+                    self._notify(
+                        f"{work.allocation.node_name} reaches neither etcd nor {work.run.run_dir}, "
+                        "so it has killed its ranks. It rejoins the job when it can."
+                    )
                 await store.get(start_key(self._job))
 
         if work.is_private:

@@ -30,6 +30,7 @@ from everstep.elastic.launch.kube_nodes import drain_requests
 from everstep.elastic.launch.stored_job import is_leader
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import DrainRequested, DrainSource
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.port import Store
 from everstep.health.node_signals import NodeState
 
@@ -288,7 +289,7 @@ async def follow_drains(
         await asyncio.sleep(settings.sinfo_seconds)
         if not await is_leader(store, job, controller):
             continue
-        if (states := await asyncio.to_thread(node_states)) is None:
+        if (states := await in_thread(node_states)) is None:
             continue
         found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
         requests = (decode(job, key, value) for key, value in found.values.items())
@@ -350,7 +351,7 @@ async def report_broken(agent: Agent, name: str, seconds: float) -> None:
             if stats.devices[device] is DeviceState.FAILED and not stats.fault_has_fired
         ]
     update = f"NodeName={name}", "State=DRAIN", f"Reason={REPORTED}{', '.join(broken)}"
-    await asyncio.to_thread(_ask, "scontrol", "update", *update)
+    await in_thread(_ask, "scontrol", "update", *update)
 
 
 def _ask(*command: str) -> str | None:

@@ -16,11 +16,15 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, is_leader, is_stopped_by_user, request_stop
 from everstep.elastic.protocol.keys import encode, key_of, stop_key
 from everstep.elastic.protocol.messages import StopRequested
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.run_files.polling import Changes
+from everstep.elastic.run_files.run_dir import JOURNAL
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.port import AlreadyExists, Store
 
 LOOK_SECONDS = 5.0
 """The time between two looks at the journal, on the leader's node."""
+QUIET_SECONDS = 30.0
+"""The same while the journal does not change, unless slurm.sinfo_seconds gives it."""
 URGENT_FRACTION = 0.25
 """The last part of the notice, in which a job that has not saved yet acts as after SIGTERM."""
 LAST_SECONDS = 3.0
@@ -42,12 +46,12 @@ class SlurmStops:
         """Have the job save and stop shortly before its time limit."""
         run = self.run
         limit = self.slurm_job.limit
-        can_requeue = await asyncio.to_thread(lambda: self.slurm_job.can_requeue)
+        can_requeue = await in_thread(lambda: self.slurm_job.can_requeue)
         # Without hooks, a stop may lose what the command would save later, and only buys a requeue.
         if not (run.checkpoint.is_on or (run.may_save and can_requeue)):
             return
         grace_seconds = run.checkpoint.grace_seconds
-        await asyncio.to_thread(limit.refresh)
+        await in_thread(limit.refresh)
         await limit.until_notice(grace_seconds, self.settings.sinfo_seconds, self._leads)
         request = StopRequested("the allocation is close to its time limit", save=True)
         await self._request(request)
@@ -57,23 +61,23 @@ class SlurmStops:
         await asyncio.sleep(limit.left - LAST_SECONDS)
         is_saving = await self.store.get(stop_key(run.job)) is None
         if is_saving and not by_user and await self._leads():
-            await asyncio.to_thread(self.slurm_job.requeue_before_timeout)
+            await in_thread(self.slurm_job.requeue_before_timeout)
 
     async def to_grow(
         self, has_trained: Callable[[], bool], forecast: Callable[[int], float]
     ) -> None:
         """Keep track of broken nodes, and have the job save and stop once a requeue pays."""
-        loop = asyncio.get_running_loop()
-        # Nobody joins these threads, because the file system may hang.
-        while not await loop.run_in_executor(Threads(), has_trained):
+        while not await in_thread(has_trained):
             await asyncio.sleep(LOOK_SECONDS)
         self.slurm_job.note_first_step()
         look = partial(self.slurm_job.look, self.run, self.settings, forecast)
+        seconds = self.settings.sinfo_seconds or QUIET_SECONDS
+        changes = Changes([self.run.run_dir / JOURNAL], seconds)
         reason = ""
         while not reason:
             await asyncio.sleep(LOOK_SECONDS)
-            if await self._leads():
-                reason = await loop.run_in_executor(Threads(), look)
+            if await self._leads() and await in_thread(changes.are_likely):
+                reason = await in_thread(look)
         await self._request(StopRequested(reason, save=True))
 
     async def _leads(self) -> bool:

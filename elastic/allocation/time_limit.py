@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 
 from everstep.elastic.allocation import slurm
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import HostClocks
 
 END_TIME = "SLURM_JOB_END_TIME"
@@ -63,4 +64,4 @@ class TimeLimit:
             remaining = self.left - self.notice(grace_seconds)
             await asyncio.sleep(min(remaining, poll_seconds or math.inf))
             if self.is_near(grace_seconds) or await leads():
-                await asyncio.to_thread(self.refresh)
+                await in_thread(self.refresh)

@@ -34,6 +34,7 @@ from everstep.elastic.launch.process_keeper import ProcessKeeper
 from everstep.elastic.protocol.keys import agent_key, decode, encode, key_of, leader_key
 from everstep.elastic.protocol.messages import AgentRecord, ComponentFault
 from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
 from everstep.elastic.store.private_etcd import PrivateEtcd
@@ -75,7 +76,7 @@ def launcher_faults(faults: Iterable[Fault]) -> tuple[Fault, ...]:
 async def follow(tail: RunTail, injector: ComponentFaults) -> None:
     """Follow the run's files, and fire each fault when it is due, until canceled."""
     while True:
-        tail.deliver()
+        await in_thread(tail.deliver_if_changed)
         await injector.poll(tail.reached, tail.fired)
         await asyncio.sleep(POLL_SECONDS)
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
-from everstep.elastic.faults.injection import injected, take
+from everstep.elastic.faults.injection import FOLDER, injected, take
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.launch import requests
@@ -15,11 +16,14 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.keys import PLANS, decode, encode, job_prefix, key_of, leader_key
 from everstep.elastic.protocol.messages import HandedIn, HealRequested, NewFault
 from everstep.elastic.run_files.own_errors import keep_running
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.run_files.polling import Changes
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 0.5
+LIST_SECONDS = 5.0
+"""The longest time for which the cache of an NFS client may hide a request."""
 
 
 @asynccontextmanager
@@ -29,31 +33,33 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
     Forwarding runs during the `with` block, but only while this process is the job's leader, which
     the function `leads` reports. Injected storage faults apply to this process in either case.
     """
+    changes = Changes([run.run_dir / requests.FOLDER, run.run_dir / FOLDER], LIST_SECONDS)
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
+        if not changes.are_likely():
+            return [], []
         # The job might be unable to delete requests from a folder that a colleague has made.
         with suppress(OSError):
             requests.make_folder(run.run_dir)
         return [*take(run.run_dir)], requests.waiting(run.run_dir)
 
     async def relay() -> None:
-        loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             if not leads():
                 continue
-            faults, asked = await loop.run_in_executor(Threads(), look)
+            faults, asked = await in_thread(look)
             for order in faults:
                 await store.put(key_of(run.job, order), encode(order))
             for path, request in asked:
                 await store.put(key_of(run.job, request), encode(request))
-                await loop.run_in_executor(Threads(), requests.remove, path)
+                await in_thread(requests.remove, path)
 
     async def follow_storage_faults() -> None:
         clock = await join_clock(store, run.job)
         storage = StorageFaults(run.run_dir, run.checkpoint.location, clock.now)
-        await asyncio.get_running_loop().run_in_executor(Threads(), storage.start, run.faults)
-        await pass_injected(store, run.job, storage.expect)
+        await in_thread(storage.start, run.faults)
+        await pass_injected(store, run.job, partial(in_thread, storage.expect))
 
     tasks = (
         asyncio.create_task(keep_running("Passing on requests", relay, run.logs)),
@@ -72,11 +78,10 @@ async def discard_stale_stops(run: RunSpec, store: Store) -> None:
     if run.is_launched or has_met_again or await store.get(leader_key(run.job)) is not None:
         return
     if not (await store.get_prefix(job_prefix(run.job) + PLANS)).values:
-        loop = asyncio.get_running_loop()
-        await loop.run_in_executor(Threads(), requests.discard_stops, run.run_dir)
+        await in_thread(requests.discard_stops, run.run_dir)
 
 
-async def pass_injected(store: Store, job: str, add: Callable[[Fault], None]) -> None:
+async def pass_injected(store: Store, job: str, add: Callable[[Fault], object]) -> None:
     """Call `add` with each fault that is injected from now on, until canceled."""
     async for change in store.watch(f"{job_prefix(job)}commands/inject/"):
         order = decode(job, change.key, change.value) if change.value else None

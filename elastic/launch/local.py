@@ -21,6 +21,7 @@ from everstep.elastic.faults.network import Loopback
 from everstep.elastic.launch.component_faults import ComponentFaults, follow, launcher_faults
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
+from everstep.elastic.launch.installed_files import avoid_installed_files
 from everstep.elastic.launch.local_nodes import LocalNode, follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
@@ -31,6 +32,7 @@ from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
 from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock, join_clock
 from everstep.elastic.store.memory import MemoryStore
 from everstep.elastic.store.port import Store
@@ -54,6 +56,7 @@ def run_local(run: RunSpec, listener: Listener) -> RunResult:
     """Run a job to its end. SIGINT or SIGTERM ends it, the first time with a checkpoint."""
     # Workers inherit this; more threads than cores would slow every one of them.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    avoid_installed_files()
     return asyncio.run(_run(run, listener))
 
 
@@ -94,7 +97,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
 async def _inject(run: RunSpec, store: Store, clock: JobClock) -> None:
     """Inject the faults that target the whole job. No component is a separate process here."""
     if launcher_faults(run.faults_left):
-        tail = RunTail(run.run_dir, lambda _entry: None)
+        tail = await in_thread(RunTail, run.run_dir, lambda _entry: None)
         injector = ComponentFaults(run.faults_left, run.job, store, {}, None, Loopback(), clock)
         await follow(tail, injector)
 

@@ -17,6 +17,8 @@ import asyncio
 import logging
 import os
 import signal
+import subprocess
+import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -25,12 +27,15 @@ from pathlib import Path
 
 from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.run_files.output import last_line, open_log
+from everstep.elastic.run_files.threads import in_thread
 
 UNCAUGHT = 1
 """Python's exit code after an uncaught exception."""
 REFUSED = 2
 """The exit code of a process that cannot join the job."""
 RESTART_SECONDS = 1.0
+KILL_SECONDS = 5.0
+"""The longest wait for a killed process, which a file system may hold."""
 
 _log = logging.getLogger(__name__)
 
@@ -70,7 +75,7 @@ class ProcessKeeper:
         self.has_left = False
         self._log = logs / f"{spec.name}.log"
         self._environment = environment
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: subprocess.Popen[bytes] | None = None
         self._may_start = asyncio.Event()
         self._may_start.set()
         self._is_on = asyncio.Event()
@@ -162,19 +167,29 @@ class ProcessKeeper:
                 os.kill(self._process.pid, number)
 
     async def _run_once(self) -> int:
+        is_canceled = threading.Event()
+        running = in_thread(self._start_and_wait, is_canceled)
+        try:
+            return await asyncio.shield(running)
+        finally:
+            is_canceled.set()
+            if self.is_up:
+                self.send(signal.SIGKILL)
+                await asyncio.wait([running], timeout=KILL_SECONDS)
+
+    def _start_and_wait(self, is_canceled: threading.Event) -> int:
+        """Run the process, whose start may wait for storage. It dies if this thread ends."""
         with os.fdopen(open_log(self._log), "ab") as output:
-            process = await asyncio.create_subprocess_exec(
-                *self.spec.command,
+            self._process = subprocess.Popen(
+                self.spec.command,
                 env=self._environment,
-                stdin=asyncio.subprocess.DEVNULL,
+                stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
             )
-        self._process = process
-        try:
-            return await process.wait()
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
+        if is_canceled.is_set():
+            self.send(signal.SIGKILL)
+        elif not self._is_on.is_set():
+            self.switch(False)
+        return self._process.wait()

@@ -30,6 +30,7 @@ from everstep.elastic.faults.schema import FaultInjection
 from everstep.elastic.launch.component_faults import ComponentFaults, follow
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import pass_healed, pass_injected
+from everstep.elastic.launch.installed_files import avoid_installed_files
 from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.local_nodes import follow_size
@@ -74,6 +75,7 @@ def run_processes(
     `environment` is added to the processes' environment. Raises OtherJob if the store has another
     run of this job, and any error from opening the store.
     """
+    avoid_installed_files()
     with contextlib.closing(_network(run)) as network:
         return asyncio.run(_run(network, run, config, make_specs, environment, listener))
 

@@ -22,7 +22,7 @@ FOLDER, WAITS = "requests", ".waits"
 def make_folder(run_dir: Path) -> Path:
     """Return the folder of requests, open to whoever may write `run_dir`. Raises OSError."""
     folder = run_dir / FOLDER
-    # The leader calls this twice a second, and on a network file system a mkdir costs more.
+    # The leader calls this at each look, and on a network file system a mkdir costs more.
     if folder.is_dir():
         return folder
     with suppress(FileExistsError):

@@ -23,6 +23,7 @@ from everstep.elastic.launch.stored_job import Notify, OtherJob
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import file_key, folder_key, settings_key, stop_key
 from everstep.elastic.run_files.run_dir import CODE_FILE
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.port import AlreadyExists, Store
 
 IF_WRONG = "If the process that started first is the wrong one, end the job with `everstep stop`"
@@ -73,7 +74,7 @@ async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
         )
     if (is_first or with_files) and not run.is_launched:
         with suppress(OSError):  # Without the archive, later processes need unchanged files.
-            await asyncio.to_thread(run.code.save, run.run_dir)
+            await in_thread(run.code.save, run.run_dir)
 
 
 async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list[Owner]:
@@ -94,13 +95,13 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
         mine = Owner(folder, f"{run.job}-{uuid4().hex[:12]}", f"job {run.job}")
         # Only the first process writes a marker file, not each of thousands of agents.
         is_first = await store.get(key) is None
-        if is_first and not await asyncio.to_thread(mine.write):
+        if is_first and not await in_thread(mine.write):
             continue
         name, first = (await _first(store, key, f"{mine.name} {host}")).split(" ", 1)
         if is_first and name != mine.name:
-            await asyncio.to_thread(mine.remove)
+            await in_thread(mine.remove)
         owners.append(replace(mine, name=name))
-        if await asyncio.to_thread(owners[-1].is_missing):
+        if await in_thread(owners[-1].is_missing):
             raise OtherJob(
                 f"{setting}: This process does not see the directory that job {run.job} uses on "
                 f"{first}. The file {owners[-1].path} is missing on {host}. Mount the shared "
@@ -113,7 +114,7 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
 @asynccontextmanager
 async def owned(owners: list[Owner], notify: Notify) -> AsyncIterator[None]:
     """Keep other jobs out of the directories during the block. Raises FolderTaken."""
-    await asyncio.gather(*(asyncio.to_thread(owner.claim, notify) for owner in owners))
+    await asyncio.gather(*(in_thread(owner.claim, notify) for owner in owners))
     with ExitStack() as held:
         for owner in owners:
             held.enter_context(owner.renewed())

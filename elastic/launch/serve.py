@@ -34,6 +34,7 @@ from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.broken_hosts import POD_UID, HostWatch
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import discard_stale_stops, relayed
+from everstep.elastic.launch.installed_files import avoid_installed_files
 from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.joining import until_resumed
 from everstep.elastic.launch.kube_nodes import KubeNodes
@@ -60,6 +61,7 @@ from everstep.elastic.protocol.keys import (
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import keep_running
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store
@@ -104,6 +106,7 @@ async def serve_controller(
     OtherJob or StoreRefused if the controller cannot join the job.
     """
     collect_garbage_rarely()
+    avoid_installed_files()
     async with init_duties(), reached(config, run.logs / "etcd.log", notify) as store:
         await await_own_protocol(store, run.job, run.lease_seconds, notify)
         await check_code(store, run, with_files=True)
@@ -138,7 +141,7 @@ async def serve_controller(
                 ):
                     finish = await candidate.run()
                 for owner in owners:
-                    owner.remove()
+                    await asyncio.wait([in_thread(owner.remove)], timeout=STORE_SECONDS)
                 return finish
             finally:
                 await lease.revoke()
@@ -182,6 +185,7 @@ async def serve_agent(
     immediately. Under a cluster manager, it also leaves if it has no usable GPU (`broken_hosts`).
     Raises OtherJob or StoreRefused if the agent cannot join the job.
     """
+    avoid_installed_files()
     async with (
         init_duties(),
         reached(config, run.logs / "etcd.log", notify) as store,
@@ -267,8 +271,9 @@ async def joined_agent(
     await tell_if_over(store, run.job, notify)
     clock = await join_clock(store, run.job)
     async with Spawner(run.preload, run.logs / f"fork_server{node}.log") as spawner:
-        agent = Agent(node_spec(run, node, host, clock, kube_node), store, spawner)
-        metrics = ProcessMetrics(run, run.metrics.agent_port, f"agent{node}")
+        spec = await in_thread(node_spec, run, node, host, clock, kube_node)
+        agent = Agent(spec, store, spawner)
+        metrics = await in_thread(ProcessMetrics, run, run.metrics.agent_port, f"agent{node}")
         async with metrics.served(clock.now, agents=[agent], store=store):
             yield agent, metrics
 

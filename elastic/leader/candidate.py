@@ -7,12 +7,16 @@ the candidate stands by again. `run` returns when the job has ended, whichever c
 An unexpected error ends only the term, as if the process had been killed. The candidate reports it,
 resigns, and stands again after a pause (`elastic.leader.last_resort`).
 
+A leader cannot act without the journal. If it cannot read that, it resigns in favor of a candidate
+whose storage may work, and stands again once its own answers.
+
 If the job has already ended when a term begins, the term only completes the run's files. A job
 whose journal or steps cannot be written at its end has failed, whatever its outcome was.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import traceback
 from collections.abc import Callable, Collection
@@ -36,6 +40,7 @@ from everstep.elastic.protocol.keys import decode, error_key, job_prefix, positi
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import GuardFailed, LeaseLost, Store, StoreRefused
 
@@ -45,6 +50,10 @@ OpenRecorder = Callable[[Controller], Recorder]
 
 MOST_CHARACTERS = 8000
 """The length to which an error's message and traceback are cut for the store."""
+OPEN_SECONDS = 10.0
+"""The time that a new leader first allows for reading the run's files."""
+SOURCE_SECONDS = 0.5
+"""The time allowed for reading the source lines of a traceback."""
 
 _log = logging.getLogger(__name__)
 
@@ -99,6 +108,8 @@ class Candidate:
         self._labels: DomainLabels | None = None
         self._troubles: dict[int, PodTrouble] = {}
         self._term: Term | None = None
+        self._late_opening: asyncio.Future[Recorder] | None = None
+        self._open_seconds = OPEN_SECONDS
 
     def stop(self, request: StopRequested) -> None:
         """End the job now if this controller is the leader, or else as soon as it is elected."""
@@ -122,6 +133,9 @@ class Candidate:
             finish = None
             try:
                 await self._last_resort.pause()
+                if self._late_opening is not None:
+                    await asyncio.gather(self._late_opening, return_exceptions=True)
+                    self._late_opening = None
                 finish = await self._stand()
             except (GuardFailed, LeaseLost) as error:
                 _log.warning(
@@ -154,7 +168,7 @@ class Candidate:
                 controller=self._name,
                 raised_at=self._clock.now(),
                 error=line[:MOST_CHARACTERS],
-                traceback="".join(traceback.format_exception(error))[-MOST_CHARACTERS:],
+                traceback=(await _traceback_of(error))[-MOST_CHARACTERS:],
             )
             await self._store.put(error_key(self._job), encode_entry(entry), guard=guard)
             if not await self._record_alone(entry, leadership):
@@ -177,7 +191,7 @@ class Candidate:
             return False
         # The error may be in this very code, and the caller then reports it in another way.
         with suppress(Exception):
-            recorder = self._open_journal()
+            recorder = await self._open(self._open_journal)
             try:
                 recorder.record(self._clock.now(), news)
                 writes = BackgroundWrites(recorder, self._clock.now)
@@ -188,6 +202,19 @@ class Candidate:
             finally:
                 recorder.abandon()
         return False
+
+    async def _open(self, open_files: Callable[[], Recorder]) -> Recorder:
+        """Read the run's files in a thread. Raises LeaseLost, to resign, if that takes too long."""
+        seconds = self._open_seconds
+        opening = in_thread(open_files)
+        if not opening.done():
+            await asyncio.wait([opening], timeout=seconds)
+        if not opening.done():
+            self._late_opening = opening
+            # The storage may only be slow, or the journal long.
+            self._open_seconds *= 2
+            raise LeaseLost(f"It could not read the run directory within {seconds:g} s.")
+        return opening.result()
 
     async def _lead(self, leadership: Leadership) -> Finish:
         self.leads = True
@@ -201,7 +228,7 @@ class Candidate:
         controller = self._make_controller(recorded, self._clock.now())
         position = snapshot.values.get(position_key(self._job))
         written_to = int(position) if position is not None else snapshot.revision
-        recorder = self._open_recorder(controller)
+        recorder = await self._open(lambda: self._open_recorder(controller))
         recorder.record_findings(self._clock.now())
         if error := snapshot.values.get(error_key(self._job)):
             entry = msgspec.json.decode(error, type=ControllerErrorEntry)
@@ -230,7 +257,7 @@ class Candidate:
                 finish = await self._run(term, recorded)
             else:
                 finish = Finish.of(recorded.stop)
-                if recorder.is_concluded:
+                if await in_thread(lambda: recorder.is_concluded):
                     return finish
                 lacks_only_summary = recorder.has_recorded(finish)
                 await term.conclude(finish)
@@ -261,3 +288,11 @@ class Candidate:
             return await term.run()
         finally:
             self._term = None
+
+
+async def _traceback_of(error: Exception) -> str:
+    """Format an error, in a thread if possible, since an event loop reads no source lines."""
+    with suppress(TimeoutError, RuntimeError):
+        formatting = in_thread(traceback.format_exception, error)
+        return "".join(await asyncio.wait_for(formatting, SOURCE_SECONDS))
+    return "".join(traceback.format_exception(error))

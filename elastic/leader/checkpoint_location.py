@@ -36,7 +36,7 @@ from everstep.elastic.controller.events import (
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.run_files.rollbacks import finish_rollbacks
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.snapshots.files import shards_on_disk
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class FolderLocation:
 
     async def read(self) -> CheckpointsFound:
         """List the checkpoints."""
-        return await _in_thread(self._read)
+        return await in_thread(self._read)
 
     def _read(self) -> CheckpointsFound:
         # Directories are listed first, so that a checkpoint finalized meanwhile counts as complete.
@@ -77,8 +77,8 @@ class FolderLocation:
 
     async def remove(self, checkpoint: CheckpointId) -> None:
         """Remove a checkpoint's directory with all its contents."""
-        await _in_thread(lambda: check_sole(self._location))
-        await _in_thread(lambda: remove(self._location, checkpoint))
+        await in_thread(lambda: check_sole(self._location))
+        await in_thread(lambda: remove(self._location, checkpoint))
 
 
 class SaveLocation:
@@ -89,12 +89,12 @@ class SaveLocation:
 
     async def read(self) -> SnapshotsFound:
         """List the snapshots and checkpoints. This may raise any exception or hang."""
-        return await _in_thread(self._read)
+        return await in_thread(self._read)
 
     async def finish(self, journaled: Journaled) -> None:
         """Carry out a rollback after which the job has ended without training again."""
         try:
-            work = _in_thread(lambda: finish_rollbacks(self._save, journaled))
+            work = in_thread(lambda: finish_rollbacks(self._save, journaled))
             await asyncio.wait_for(work, END_SECONDS)
         except OSError as error:
             _log.warning(
@@ -211,7 +211,3 @@ async def _until_done(
             await asyncio.sleep(RETRY_SECONDS)
         finally:
             attempt.cancel()
-
-
-async def _in_thread(call: Callable[[], T]) -> T:
-    return await asyncio.get_running_loop().run_in_executor(Threads(), call)

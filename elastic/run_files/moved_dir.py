@@ -18,7 +18,8 @@ from uuid import uuid4
 
 from everstep.elastic.checkpoint.owner import SUFFIX
 from everstep.elastic.run_files.lines import open_file
-from everstep.elastic.run_files.run_dir import JOURNAL, LOCK
+from everstep.elastic.run_files.polling import KeptOpen
+from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 
 _log = logging.getLogger(__name__)
 
@@ -32,6 +33,7 @@ class FollowedDir:
     def __init__(self, path: Path) -> None:
         self._path = path.resolve()
         self._handle: Path | None = None
+        self._steps = KeptOpen(open_file)
 
     def open_file(self, file: Path) -> io.RawIOBase:
         """Open a file of the directory, as `elastic.run_files.lines.open_file` does."""
@@ -39,7 +41,8 @@ class FollowedDir:
             with suppress(OSError):  # The directory was removed or remounted.
                 if (now := self._handle.readlink()).samefile(self._handle):
                     self._lead_to(now)
-                    return open_file(self._handle / file.name)
+                    opener = self._steps.open if file.name == STEPS else open_file
+                    return opener(self._handle / file.name)
             self._close()
         self._handle = None
         self._path.mkdir(parents=True, exist_ok=True)

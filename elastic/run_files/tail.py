@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,11 +23,14 @@ from everstep.elastic.run_files.lines import (
     parse,
     read_backward,
 )
-from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
+from everstep.elastic.run_files.polling import Changes
+from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, TRAINED
 from everstep.elastic.run_files.steps import WrittenStep
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile
 
+QUIET_SECONDS = 15.0
+"""The longest time for which the cache of an NFS client may hide new lines from the output."""
 KNOWN_BYTES = 64
 """The number of bytes at the end of a line by which the line is recognized. They suffice because
 they contain timestamps."""
@@ -144,6 +148,8 @@ class RunTail:
         lines = read_backward(run_dir / STEPS, WrittenStep)
         self._newest = next(((line.generation, line.step) for line in lines), (0, -1))
         self._trained = TrainedFile(run_dir)
+        self._changes = Changes([run_dir / it for it in (JOURNAL, STEPS, TRAINED)], QUIET_SECONDS)
+        self._delivering = threading.Lock()
         self._reached = 0, -1
         self.fired: set[int] = set()
         """The ids of the injected faults that the delivered entries report as fired."""
@@ -153,8 +159,17 @@ class RunTail:
         """The newest step that was delivered, committed or not, or -1."""
         return self._reached[1]
 
+    def deliver_if_changed(self) -> None:
+        """Call `deliver`, but only rarely while the files look the same."""
+        if self._changes.are_likely():
+            self.deliver()
+
     def deliver(self) -> None:
-        """Pass the new step lines and journal entries to the listener."""
+        """Pass the new step lines and journal entries to the listener. Any thread may call this."""
+        with self._delivering:
+            self._deliver()
+
+    def _deliver(self) -> None:
         for step in self._steps.read():
             if not self._is_old(step):
                 self._newest = step["generation"], step["step"]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
-from typing import Any
+from concurrent.futures import Executor, Future, wait
+from typing import Any, TypeVar
+
+Result = TypeVar("Result")
 
 
 class Threads(Executor):
@@ -30,3 +33,23 @@ class Threads(Executor):
 
         threading.Thread(target=run, name="files", daemon=True).start()
         return future
+
+
+def in_thread(call: Callable[..., Result], *args: object) -> asyncio.Future[Result]:
+    """Start a call that may hang, without blocking the event loop or its default executor."""
+    return asyncio.get_running_loop().run_in_executor(Threads(), call, *args)
+
+
+class OptionalCalls:
+    """Calls whose results are wanted at once or not at all. A stall costs `seconds` only once."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._last: Future[Any] | None = None
+
+    def run(self, call: Callable[..., Result], *args: object) -> Result | None:
+        """Return the call's result, or None if it is late. While one hangs, no other is made."""
+        if self._last is not None and not self._last.done():
+            return None
+        self._last = Threads().submit(call, *args)
+        return self._last.result() if wait([self._last], self._seconds).done else None

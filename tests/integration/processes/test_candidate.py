@@ -66,6 +66,7 @@ class Standby:
         agent_refuses: AwaitRefusal = until_connection_refused,
         open_file: OpenFile = open_file,
     ) -> None:
+        loop = asyncio.get_running_loop()
         self.leads = asyncio.Event()
         self._seen: asyncio.Queue[str] = asyncio.Queue()
 
@@ -76,7 +77,7 @@ class Standby:
             return Controller(SHAPE, devices_of(SHAPE), LIMITS, now, recorded)
 
         def opened(controller: Controller) -> Recorder:
-            self.leads.set()
+            loop.call_soon_threadsafe(self.leads.set)
             return Recorder(run_dir, "job", controller.plans, listen, open_file=open_file)
 
         self.candidate = Candidate(

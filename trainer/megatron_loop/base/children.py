@@ -10,13 +10,15 @@ import traceback
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from multiprocessing import Pipe
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any, NoReturn
 
 import psutil
 
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
+
+WAIT_SECONDS = 0.25
 
 
 class Child:
@@ -83,15 +85,21 @@ def receive(parent: Connection) -> Any:
         os._exit(0)
 
 
-def end_orphans(but: Collection[Child]) -> None:
+def end_orphans(but: Collection[Child], while_waiting: Callable[[], None] = lambda: None) -> None:
     """Kill the data loader workers and checkpoint writers that a dead rank left running.
 
     The kernel has made them children of this process, which requested that with `adopt_orphans`.
+    Until they are gone, `while_waiting` is called every `WAIT_SECONDS`.
     """
     spared = {child.pid for child in but}
     while orphans := _children() - spared:
         for pid in orphans:
             os.kill(pid, signal.SIGKILL)
+        for pid in orphans:
+            sentinel = pidfd_open(pid)
+            while not wait([sentinel], WAIT_SECONDS):
+                while_waiting()
+            os.close(sentinel)
             os.waitpid(pid, 0)
 
 

@@ -1,9 +1,9 @@
 """A worker of Megatron's loop: the process that starts, keeps and kills the ranks on one GPU.
 
-The worker carries out the decisions of `elastic.worker.restarts`. It has no threads and never
-initializes CUDA, so it can fork. It keeps a *standby* process ready, which becomes the next rank
-unless the last one has stayed. Other children serve a TCPStore (`worlds`), check an update of the
-job's command, and test the network.
+The worker carries out the decisions of `elastic.worker.restarts`. It never initializes CUDA, and
+has a thread only while it reads a dead rank's files, so it can fork. It keeps a *standby* process
+ready, which becomes the next rank unless the last one has stayed. Other children serve a TCPStore
+(`worlds`), check an update of the job's command, and test the network.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker exits with the
@@ -57,6 +57,7 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate, Update
+from everstep.elastic.run_files.threads import OptionalCalls
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
@@ -133,6 +134,7 @@ class Supervisor:
         self._tester: PairTester | None = None
         self._dying: list[Child] = []
         """The killed testers, which the driver may hold for longer than heartbeats can wait."""
+        self._files = OptionalCalls(spec.health.heartbeat_timeout_seconds / 4)
         self._watch: CommandWatch | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(
@@ -264,7 +266,7 @@ class Supervisor:
             self._faults = [fault for fault in self._faults if fault.id not in fired]
             if isinstance(last, Left):
                 # The script's next run would start its daemons a second time.
-                end_orphans(but=self._children)
+                self._end_orphans()
             self._decide(*messages)
 
     def _rank_ended(self, rank: Child) -> None:
@@ -272,22 +274,32 @@ class Supervisor:
         if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
             self._may_preload = False
             if self._is_running:
-                end_orphans(but=self._children)
+                self._end_orphans()
                 self._assign()
                 return
         status = status_behind_shell(code) if self._config.script.wrapper else code
-        how = read_error(self._spec.error_file) or describe_exit(status)
+        how = self._files.run(read_error, self._spec.error_file) or describe_exit(status)
         ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
         output = output_since(self._output_begins) if -status in CRASH_SIGNALS else []
-        if error := fatal_network_error(status, output):
+        # Some crashes are recognized by a line of torch's source.
+        sources = OptionalCalls(self._spec.health.heartbeat_timeout_seconds / 4)
+        if output and (error := sources.run(fatal_network_error, status, output)):
             ended = restarts.RankEnded(error, by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)
         # The agent would take this error for the cause of a later failure.
         with suppress(OSError):
-            self._spec.error_file.unlink()
-        end_orphans(but=self._children)
+            self._files.run(self._spec.error_file.unlink)
+        self._end_orphans()
         self._decide(ended)
+
+    def _end_orphans(self) -> None:
+        """Kill what a rank has left, with heartbeats, since storage may hold a killed writer."""
+
+        def beat() -> None:
+            self._send(WorkerHeartbeat(self._log.heartbeat(time.monotonic())))
+
+        end_orphans(but=self._children, while_waiting=beat)
 
     def _decide(self, *events: restarts.Event) -> None:
         was_running, now = self._is_running, self._spec.clock.now()

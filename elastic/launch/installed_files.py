@@ -1,0 +1,48 @@
+"""Keeps Python itself from making an event loop wait for the files of its installation.
+
+Those may be on shared storage, as may the working directory and the programs in PATH.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import linecache
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+LATE_IMPORTS = (
+    "_suggestions",
+    "ast",
+    "concurrent.futures.thread",
+    "encodings.idna",
+    "tokenize",
+    "tracemalloc",
+    "unicodedata",
+)
+"""What the standard library imports only for its first host name, thread, warning or traceback."""
+
+
+@cache
+def avoid_installed_files() -> None:
+    """Prepare this process, before it joins a job."""
+    for name in LATE_IMPORTS:
+        with suppress(ImportError):
+            import_module(name)
+    # Tracebacks and warnings read their source lines. Those of an event loop now do without.
+    for name in "checkcache", "updatecache":
+        setattr(linecache, name, _only_outside_loops(getattr(linecache, name)))
+    if sys.version_info < (3, 11, 5):
+        # These versions hold the GIL from vfork until the program is found and loaded.
+        vars(subprocess)["_USE_VFORK"] = False
+
+
+def _only_outside_loops(read: Callable[..., object]) -> Callable[..., object]:
+    def guarded(*args: Any, **kwargs: Any) -> object:
+        return [] if asyncio._get_running_loop() else read(*args, **kwargs)
+
+    return guarded
