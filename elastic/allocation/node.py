@@ -389,7 +389,7 @@ class _Node:
             is_server=bool(self._work.controller),
         )
         # This thread is never joined, because the file system may hang.
-        threading.Thread(target=follow, daemon=True).start()
+        threading.Thread(target=follow, name="launch-watch", daemon=True).start()
 
     def _is_calm(self) -> bool:
         """Return whether the agent is at work and reaches etcd. Any thread may call this."""

@@ -136,7 +136,9 @@ class ProcessMetrics:
         over = threading.Event()
         if leads is not None and not run.is_launched:
             # This thread is never joined, because the file system may hang.
-            threading.Thread(target=self._cache, args=(now, leads, over), daemon=True).start()
+            threading.Thread(
+                None, self._cache, "stats-cache", (now, leads, over), daemon=True
+            ).start()
         try:
             async with (
                 self._pages(self._job, now, leads, agents, store) if self._job else nullcontext()

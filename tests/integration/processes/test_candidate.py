@@ -171,7 +171,8 @@ def test_a_report_that_waits_for_others_outlives_the_leader_that_heard_it(tmp_pa
         heard = await store.put(key_of("job", reports(early)), encode(reports(early)))
         other = AgentRecord(7, 1, (), (Member(DeviceId(7, 0), 1),), "node7:7")
         await store.put(key_of("job", other), encode(other))
-        await eager.until("workers_ready")
+        for _ in [other, *(it for it in stage.stored.values() if isinstance(it, AgentRecord))]:
+            await eager.until("workers_ready")
         assert await store.get(position_key("job")) == str(heard - 1).encode()
         leading.cancel()
         await asyncio.gather(leading, return_exceptions=True)
@@ -476,6 +477,32 @@ def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_
         leading.cancel()
 
     asyncio.run(main())
+
+
+def test_a_leader_whose_storage_hangs_gives_way_to_another(tmp_path, monkeypatch):
+    is_back = threading.Event()
+
+    def read(run_dir):
+        assert run_dir.name == "well" or is_back.wait(TIMEOUT_SECONDS)
+        return journal_module.read_brief_journal(run_dir)
+
+    monkeypatch.setattr("everstep.elastic.run_files.journal.read_brief_journal", read)
+    monkeypatch.setattr("everstep.elastic.leader.candidate.OPEN_SECONDS", 0.01)
+
+    async def main():
+        store = MemoryStore()
+        stalled = Standby(store, tmp_path / "stalled")
+        waiting = asyncio.create_task(stalled.candidate.run())
+        await stalled.leads.wait()
+        well = Standby(store, tmp_path / "well")
+        well.candidate.stop(StopRequested("enough"))
+        finish = await asyncio.wait_for(well.candidate.run(), TIMEOUT_SECONDS)
+        assert not stalled.candidate.leads
+        is_back.set()
+        assert await asyncio.wait_for(waiting, TIMEOUT_SECONDS) == finish
+
+    asyncio.run(main())
+    assert "controller_error" not in [each["event"] for each in journal(tmp_path / "well")]
 
 
 def test_a_candidate_leads_only_once_it_has_read_the_journal(tmp_path, monkeypatch):
