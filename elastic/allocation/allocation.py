@@ -36,6 +36,11 @@ class Allocation:
     is_array_task: bool = False
     """Whether this node is a task of a Slurm job array, with a time limit of its own."""
 
+    def is_requeue_of(self, name: str) -> bool:
+        """Return whether `name` is an earlier start of this Slurm job, which Slurm has ended."""
+        step = self.name.partition("(start ")[0]
+        return self.is_slurm and name != self.name and name.startswith(step)
+
     def fit(
         self, cluster: ClusterConfig, parallel: ParallelConfig, *, keeps_replicas: bool = False
     ) -> dict[str, dict[str, int]]:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.messages import Relaunch
+from everstep.elastic.store.job_address import JobAddress
 from everstep.health.node_signals import NodeState
 
 SERVERS = 3
@@ -80,6 +81,8 @@ class NodeMembership(msgspec.Struct, frozen=True):
     """Whether the job may start with fewer GPUs than it needs at its full size."""
     has_met_again: bool = False
     """Whether the survivors of the previous launch have made this decision."""
+    address: JobAddress | None = None
+    """Where to ask whether the launch still runs."""
 
     @property
     def nodes(self) -> set[int]:

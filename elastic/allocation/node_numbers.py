@@ -3,6 +3,9 @@
 A node claims a number by creating the file ``NUMBER.TURN``, and touches that as its heartbeat. The
 highest turn holds the number. No file is replaced or removed, so only one newcomer can succeed a
 node that is gone, and a frozen node finds its successor's file when it wakes.
+
+While the job runs, a stale heartbeat may only mean that the node's storage hangs. Its number is
+then free once the job's etcd has lost the node too.
 """
 
 from __future__ import annotations
@@ -24,13 +27,11 @@ from everstep.elastic.allocation.node_rendezvous import (
     StartFolder,
     changed_at,
     current_start,
+    names_in,
     server_time,
 )
-from everstep.elastic.run_files.cached_stats import CachedStats
 
 HEARTBEAT_SECONDS = 1.5
-MAX_SILENT_LOOKS = 40
-"""The looks for which a silent launch counts as running, as its storage may only have stalled."""
 
 
 class Claim(NamedTuple):
@@ -48,10 +49,8 @@ class NodeNumbers:
         self._run_dir = run_dir
         name = xxh3_64_hexdigest(allocation.name.encode())
         self._path = run_dir / "allocations" / f"numbers-{name}"
-        self._stats = CachedStats(run_dir)
         self._launch: StartFolder | None = None
         """The latest launch that this node has seen running."""
-        self._looks_left = 0
         self._free: set[Claim] = set()
 
     def wait(self, notify: Callable[[str], None]) -> Claim | End:
@@ -71,16 +70,21 @@ class NodeNumbers:
         free_before = self._free
         self._free = set()
         self._path.mkdir(parents=True, exist_ok=True)
-        launch = current_start(self._run_dir)
-        membership = launch.read(NodeMembership)
-        self._looks_left -= 1
+        launch = current_start(self._run_dir, self._allocation)
+        membership = launch.read_or_raise(NodeMembership)
+        running = None
         if membership is not None and membership.allocation == self._allocation.name:
             self._launch = launch
-            self._looks_left = MAX_SILENT_LOOKS
-        end = self._launch.read(End) if self._launch else None
+            running = membership.address
+        end = self._launch.read_or_raise(End) if self._launch else None
         if end is not None and not end.meets_again:
             return end
-        self._free = self._unclaimed(is_running=self._looks_left > 0 and end is None)
+        free = self._unclaimed()
+        if free and running is not None and end is None:
+            # Without an answer, or before any agent has registered, no node is known to be lost.
+            alive = running.live_nodes() or range(self._allocation.nodes)
+            free = {claim for claim in free if not claim.turn or claim.node not in alive}
+        self._free = free
         for claim in sorted(self._free, key=lambda it: (it.node != self._allocation.node, it)):
             # After a stall of the storage, all heartbeats are old until the next ones arrive.
             if claim.turn and claim not in free_before:
@@ -90,10 +94,11 @@ class NodeNumbers:
                 return claim
         return None
 
-    def _unclaimed(self, *, is_running: bool) -> set[Claim]:
-        """Return the next claim to each number that no live node has."""
+    def _unclaimed(self) -> set[Claim]:
+        """Return the next claim to each number that has no fresh heartbeat."""
         now = server_time(self._path)
-        claims = (Claim(*map(int, path.name.split("."))) for path in self._path.glob("[0-9]*"))
+        names = (name for name in names_in(self._path) if name[0].isdecimal())
+        claims = (Claim(*map(int, name.split("."))) for name in names)
         latest = {claim.node: claim for claim in sorted(claims)}
         free = set()
         for node in range(self._allocation.nodes):
@@ -101,15 +106,7 @@ class NodeNumbers:
                 free.add(Claim(node, 0))
             elif changed_at(self._file(latest[node])) < now - STALE_SECONDS:
                 free.add(Claim(node, latest[node].turn + 1))
-        # A node that has only lost the run directory keeps training.
-        training = self._training(now) if free and is_running else set()
-        return {claim for claim in free if claim.node not in training}
-
-    def _training(self, now: float) -> set[int]:
-        """Return the nodes that have a rank, whose loss the journal is certain to report."""
-        stats = self._stats.read(now)
-        ranks = set(stats.members.values())
-        return {node for node, workers in stats.ready.items() if ranks.intersection(workers)}
+        return free
 
     @contextmanager
     def holding(self, claim: Claim, on_replaced: Callable[[], object]) -> Iterator[None]:
@@ -117,11 +114,17 @@ class NodeNumbers:
         is_over = threading.Event()
 
         def beat() -> None:
+            touched_at = in_doubt_until = time.monotonic()
             while not is_over.wait(HEARTBEAT_SECONDS):
                 with suppress(OSError):
                     os.utime(self._file(claim))
-                    # NFS caches that a file is missing until its directory is opened.
-                    os.close(os.open(self._path, os.O_RDONLY))
+                    if time.monotonic() - touched_at > STALE_SECONDS / 2:
+                        in_doubt_until = time.monotonic() + STALE_SECONDS
+                    touched_at = time.monotonic()
+                    if touched_at < in_doubt_until:
+                        # NFS caches that a file is missing until its directory is opened. That
+                        # costs the server, and only a node that was silent can have a successor.
+                        os.close(os.open(self._path, os.O_RDONLY))
                     if self._file(Claim(claim.node, claim.turn + 1)).exists():
                         on_replaced()
 

@@ -8,7 +8,8 @@ reports to the user.
 
 While the job runs, its controller nodes touch roll.json as a heartbeat. A node that sees the
 heartbeat joins late if it belongs to the same allocation, and is rejected otherwise. The ages of
-files are measured with the file server's clock.
+files are measured with the file server's clock. A stall of the storage stops the heartbeat too, so
+a launch is dead only if its etcd does not answer either.
 
 If the job loses its etcd, its nodes save their snapshots, sign up as survivors, and meet in the
 next directory. A launch is superseded once a later one has a membership, and then writes nothing.
@@ -34,12 +35,15 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_membership import SERVERS, End, NodeInfo, NodeMembership
+from everstep.elastic.linux.file_systems import raising_only_outages
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.store.job_clock import HostClocks
 
 Record = TypeVar("Record", NodeMembership, End)
 LOOK_SECONDS = 0.5
 STALE_SECONDS = 12.0
+MAX_STALLS = 3
+"""How often a stall restarts the wait for other nodes, which must end on slow storage too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +57,13 @@ class StartFolder:
 
         The file may be missing, or unreadable for the moment.
         """
-        with suppress(OSError, msgspec.DecodeError):
+        with suppress(OSError):
+            return self.read_or_raise(kind)
+        return None
+
+    def read_or_raise(self, kind: type[Record]) -> Record | None:
+        """Do what `read` does, but raise OSError during an outage of the storage."""
+        with raising_only_outages(), suppress(msgspec.DecodeError):
             # NFS caches that a file is missing until its directory is opened.
             os.close(os.open(self.path, os.O_RDONLY))
             return msgspec.json.decode(self._file(kind).read_bytes(), type=kind)
@@ -73,6 +83,10 @@ class StartFolder:
         finally:
             own.unlink(missing_ok=True)
         return True
+
+    def start_mark(self, membership: NodeMembership) -> str:
+        """Return the value that the store's `start_key` has during this launch."""
+        return f"{membership.allocation} {self.path} {membership.node_infos[0].ports}"
 
     def claim_report(self) -> bool:
         """Return whether this node is the first that offers to report the job's result."""
@@ -149,7 +163,7 @@ class StartFolder:
         with suppress(FileNotFoundError):
             while server_time(self.path) - changed_at(self.path / "saving") < quiet_seconds:
                 time.sleep(_look_seconds(nodes))
-        return sorted(int(path.name) for path in self.path.glob("survivors/[0-9]*"))
+        return sorted(map(int, filter(str.isdecimal, names_in(self.path / "survivors"))))
 
     def attend(
         self,
@@ -171,17 +185,16 @@ class StartFolder:
         # A slow response from the file server skews one sample, so take the best of three.
         info = replace(info, ahead=max(wall() - server_time(self.path) for _ in range(3)))
         # Later nodes wait longer, so they decide only if the first nodes are missing.
-        until = time.monotonic() + seconds + (0.0 if info.node in callers else STALE_SECONDS)
-        while (membership := self.read(NodeMembership)) is None:
+        wait = _Wait(seconds + (0.0 if info.node in callers else STALE_SECONDS))
+        while (membership := self.read_or_raise(NodeMembership)) is None:
             with suppress(FileNotFoundError):  # The membership was decided in the meantime.
                 replace_file(directory / f"{info.node}.json", msgspec.json.encode(info))
-            is_late = time.monotonic() > until
-            if is_late or info.node in callers:
+            if wait.is_over() or info.node in callers:
                 found = self._fresh(directory, allocation.nodes) | {info.node: info}
                 infos = [found[node] for node in sorted(found)]
                 # A node with a problem cannot tell whether the job can run without it.
                 defers = info.problem and not all(each.problem for each in infos)
-                is_due = is_late or len(infos) == allocation.nodes or suffice(infos)
+                is_due = wait.is_over() or len(infos) == allocation.nodes or suffice(infos)
                 if is_due and not defers and self.decide(proposal := call(infos)):
                     shutil.rmtree(directory, ignore_errors=True)
                     return proposal
@@ -191,7 +204,7 @@ class StartFolder:
     def _fresh(self, directory: Path, nodes: int) -> dict[int, NodeInfo]:
         found, since = {}, server_time(self.path) - STALE_SECONDS
         for path in directory.glob("*.json"):
-            with suppress(OSError, ValueError):
+            with raising_only_outages(), suppress(ValueError):
                 if changed_at(path) > since and (node := int(path.stem)) < nodes:
                     found[node] = msgspec.json.decode(path.read_bytes(), type=NodeInfo)
         return found
@@ -200,25 +213,55 @@ class StartFolder:
         return self.path / ("roll.json" if kind is NodeMembership else "end.json")
 
 
-def current_start(run_dir: Path) -> StartFolder:
+class _Wait:
+    """The wait for other nodes. It restarts after a stall, from which they return one by one."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._began_at = self._asked_at = time.monotonic()
+        self._stalls = 0
+
+    def is_over(self) -> bool:
+        now = time.monotonic()
+        if now - self._asked_at > STALE_SECONDS and self._stalls < MAX_STALLS:
+            self._stalls += 1
+            self._began_at = now
+        self._asked_at = now
+        return now > self._began_at + self._seconds
+
+
+def current_start(run_dir: Path, allocation: Allocation) -> StartFolder:
     """Return the rendezvous directory of the running job, or a new one if no job is running.
 
-    Raises OSError.
+    `allocation` is that of the node that asks. Raises OSError.
     """
     parent = run_dir.absolute() / "allocations"
-    numbers = sorted(int(path.name) for path in parent.glob("[0-9]*") if path.name.isdecimal())
     newest = 0
-    for number in reversed(numbers):
+    for number in sorted(map(int, filter(str.isdecimal, names_in(parent))), reverse=True):
         folder = StartFolder(parent / str(number))
-        if not (folder.path / "roll.json").exists():
+        if "roll.json" not in names_in(folder.path):
             continue
         newest = max(newest, number)
-        membership = folder.read(NodeMembership)
+        membership = folder.read_or_raise(NodeMembership)
         if membership is not None and membership.end is None:
-            if folder.lives():
+            if folder.lives() or _answers(folder, membership, allocation):
                 return folder
             break
     return StartFolder(parent / str(newest + 1))
+
+
+def _answers(folder: StartFolder, membership: NodeMembership, asker: Allocation) -> bool:
+    # Where the answer is known, nobody waits for hosts that may be down.
+    if asker.is_requeue_of(membership.allocation) or folder.read_or_raise(End) is not None:
+        return False
+    return membership.address is not None and membership.address.runs()
+
+
+def names_in(directory: Path) -> list[str]:
+    """List a directory that may be missing. Unlike `glob`, this raises OSError in an outage."""
+    with raising_only_outages():
+        return [path.name for path in directory.iterdir()]
+    return []
 
 
 def _look_seconds(nodes: int) -> float:

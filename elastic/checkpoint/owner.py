@@ -2,23 +2,28 @@
 
 A job has a file NAME.owner in the directory, and rewrites it every few seconds. A new job first
 writes its own file and then looks for others, so if two jobs start together, at least one sees the
-other. A file that does not change belongs to a job that was killed, and is removed. A job yields to
-any job that holds the directory, and to a competing job whose name sorts first.
+other. A file that does not change belongs to a job that was killed, and is removed, unless the etcd
+that its second line names says otherwise. A job yields to any job that holds the directory, and to
+a competing job whose name sorts first.
 
 The file also lets the processes of one job check that they see the same directory.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from uuid import uuid4
 
 from everstep.elastic.checkpoint.folder import join, open_location, read_file
+from everstep.elastic.linux.file_systems import raising_only_outages
 
 SUFFIX = ".owner"
 RENEW_SECONDS = 3.0
@@ -46,6 +51,8 @@ class Owner:
     folder: str
     name: str
     who: str
+    address: str = ""
+    """One line that says where to ask whether the job runs (`elastic.store.job_address`)."""
 
     @property
     def path(self) -> str:
@@ -55,11 +62,24 @@ class Owner:
     def write(self, state: str = CLAIMS) -> bool:
         """Rewrite the owner file, and return whether that succeeded."""
         with suppress(Exception):  # Each fsspec backend raises its own exceptions.
+            # A mount that cannot change a file in place gets a new one.
+            with raising_only_outages(), Path(self.path).open("r+b", buffering=0) as file:
+                _overwrite(file.fileno(), self._content(state))
+                return True
             files, path = open_location(self.path)
             files.makedirs(path.rpartition("/")[0], exist_ok=True)
-            files.pipe_file(path, f"{state} {uuid4().hex} {self.who}\n".encode())
+            try:
+                files.pipe_file(path, self._content(state))
+            except OSError:
+                # The next job would wait for the owner of an empty file.
+                if not files.size(path):
+                    self.remove()
+                raise
             return True
         return False
+
+    def _content(self, state: str) -> bytes:
+        return f"{state} {uuid4().hex} {self.who}\n{self.address}".encode()
 
     def remove(self) -> None:
         """Remove the owner file."""
@@ -74,13 +94,20 @@ class Owner:
             for _ in _polls()
         )
 
-    def claim(self, notify: Callable[[str], None]) -> None:
+    def claim(
+        self, notify: Callable[[str], None], runs_at: Callable[[str], bool] = lambda _: False
+    ) -> None:
         """Wait until no other job owns the directory, and take it.
 
-        Raises FolderTaken if another job is alive. This job's owner file is not removed then.
+        Raises FolderTaken if another job is alive, as its file shows or as `runs_at` says of its
+        address. This job's owner file is not removed then.
         """
         self.write()
-        before = self._others()
+        before = self._others(if_unreadable={})
+        # A dead job's hosts may take seconds not to answer, so they are asked during the wait.
+        asking = ThreadPoolExecutor(thread_name_prefix="owner")
+        answers = {name: asking.submit(runs_at, _address(text)) for name, text in before.items()}
+        asking.shutdown(wait=False)
         if before:
             seconds = STALE * RENEW_SECONDS
             notify(
@@ -88,24 +115,29 @@ class Owner:
                 "that job is still running."
             )
         for _ in _polls():
-            now = self._others()
+            now = self._others(if_unreadable=before)
             for name, text in before.items():
                 holds = (now.get(name) or text).startswith(HOLDS)
                 if now.get(name) != text and (holds or (name in now and name < self.name)):
                     if name not in now and self._is_held():
                         # Another process of this job has already removed the stale file.
                         return
-                    who = (now.get(name) or text).split(" ", 2)[-1].strip() or "another job"
-                    raise FolderTaken(
-                        f"{self.folder} is in use by {who}, and each job would delete the other's "
-                        "files. Give this job its own directory."
-                    )
+                    raise self._taken_by(now.get(name) or text)
             if not before.keys() & now.keys():
                 break
             self.write()
-        for name in before:
+        for name, text in before.items():
+            # The job may have ended since its first answer.
+            if answers[name].result() and runs_at(_address(text)):
+                raise self._taken_by(text)
             Owner(self.folder, name, "").remove()
         self.write(HOLDS)
+
+    def _taken_by(self, text: str) -> FolderTaken:
+        return FolderTaken(
+            f"{self.folder} is in use by {_who(text)}, and each job would delete the other's "
+            "files. Give this job its own directory."
+        )
 
     @contextmanager
     def renewed(self) -> Iterator[None]:
@@ -118,6 +150,12 @@ class Owner:
         def renew() -> None:
             while not over.wait(RENEW_SECONDS):
                 self.write(HOLDS)
+                # Each open would cost the file server. A URL fails here, and is written above.
+                with suppress(OSError), Path(self.path).open("r+b", buffering=0) as file:
+                    while not over.wait(RENEW_SECONDS):
+                        _overwrite(file.fileno(), self._content(HOLDS))
+                        if not os.path.samestat(os.fstat(file.fileno()), Path(self.path).stat()):
+                            break
 
         thread = threading.Thread(target=renew, name="owner", daemon=True)
         thread.start()
@@ -132,8 +170,10 @@ class Owner:
             (_owner_files(self.folder) or {}).get(self.name, "").startswith(HOLDS) for _ in _polls()
         )
 
-    def _others(self) -> dict[str, str]:
-        owners = _owner_files(self.folder) or {}
+    def _others(self, *, if_unreadable: dict[str, str]) -> dict[str, str]:
+        owners = _owner_files(self.folder)
+        if owners is None:
+            return if_unreadable
         return {name: text for name, text in owners.items() if name != self.name}
 
 
@@ -144,11 +184,29 @@ def check_sole(folder: str) -> None:
     """
     holders = [text for text in (_owner_files(folder) or {}).values() if text.startswith(HOLDS)]
     if len(holders) > 1:
-        names = " and ".join(text.split(" ", 2)[-1].strip() for text in holders)
+        names = " and ".join(map(_who, holders))
         raise FolderTaken(
             f"{names} both use this directory. Stop one of them, and remove its *{SUFFIX} file "
             "from the directory."
         )
+
+
+def _overwrite(descriptor: int, content: bytes) -> None:
+    """Rewrite a file without emptying it first, since a stall or a full quota would leave it so."""
+    os.pwrite(descriptor, content, 0)
+    if os.fstat(descriptor).st_size > len(content):
+        os.ftruncate(descriptor, len(content))
+    # NFS and FUSE send their cached writes at every close.
+    os.close(os.dup(descriptor))
+
+
+def _who(text: str) -> str:
+    return text.partition("\n")[0].split(" ", 2)[-1].strip() or "another job"
+
+
+def _address(text: str) -> str:
+    # A job that only claims the directory may be waiting for this one.
+    return text.partition("\n")[2] if text.startswith(HOLDS) else ""
 
 
 def _owner_files(folder: str) -> dict[str, str] | None:
@@ -156,12 +214,14 @@ def _owner_files(folder: str) -> dict[str, str] | None:
     found = {}
     try:
         files, root = open_location(folder)
-        for path in files.ls(root, detail=False) if files.exists(root) else ():
+        for path in files.ls(root, detail=False):
             if (name := path.rpartition("/")[2]).endswith(SUFFIX):
                 with suppress(FileNotFoundError, IsADirectoryError):
                     text = read_file(join(folder, name)).decode(errors="replace")
                     if _CONTENT.match(text):
                         found[name.removesuffix(SUFFIX)] = text
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
     except Exception:
         return None
     return found

@@ -51,6 +51,7 @@ from everstep.elastic.run_files.moved_dir import FollowedDir
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.run_dir import JOURNAL, reopen
 from everstep.elastic.run_files.time_breakdown import StepLine
+from everstep.elastic.store.job_address import JobAddress
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
 from everstep.health.events import DeviceId
@@ -106,6 +107,8 @@ class RunSpec:
     """Whether a later launch has taken over the run directory, so that this one must not write."""
     secrets: frozenset[str] = field(default=frozenset(), repr=False)
     """The secrets in the job's settings and in the variables that its script sets."""
+    address: JobAddress | None = None
+    """Where other jobs can ask whether this one runs, if its etcd is reachable for them."""
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:

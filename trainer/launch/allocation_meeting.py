@@ -48,11 +48,13 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
+from everstep.elastic.protocol.keys import start_key
 from everstep.elastic.protocol.messages import PROTOCOL
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.run_files.lines import read_backward, read_summary
 from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, reserved_port
+from everstep.elastic.store.job_address import JobAddress
 from everstep.elastic.store.private_etcd import find_etcd
 from everstep.health.formatting import step_noun
 from everstep.health.node_signals import NodeState
@@ -123,7 +125,10 @@ class Rendezvous:
     def meet(self, folder: StartFolder | None = None) -> Meeting:
         """Start a launch with the other nodes, or join the one that is running."""
         allocation = self._allocation
-        folder = folder or current_start(self._run_dir)
+        folder = folder or current_start(self._run_dir, allocation)
+        if self._job is None and folder.read_or_raise(NodeMembership) is not None:
+            # Reading the job may run the user's script.
+            join_allocation(self._run_dir)
         if running := _running_settings(folder):
             self._corrected = partial(with_facts_of, settings=running)
         elif self._job is None:
@@ -294,9 +299,17 @@ class Rendezvous:
         """Return this node's proposal for the launch, and create etcd's TLS certificate for it."""
         name = self._allocation.name
         membership = NodeMembership(name, self._allocation.node, tuple(infos), end, may_be_fewer)
-        if end is None and self._job is not None and not self._job.config.store.endpoints:
-            etcd_members(folder, membership).make_certificate()
-        return membership
+        if end is not None or self._job is None:
+            return membership
+        config, run, _ = self._job
+        store = config.store
+        if not store.endpoints:
+            members = etcd_members(folder, membership)
+            members.make_certificate()
+            store = members.access()
+        address = JobAddress.of(run.job, store, run.lease_seconds)
+        address = address.marked(start_key(run.job), folder.start_mark(membership))
+        return replace(membership, address=replace(address, is_private=not config.store.endpoints))
 
     def _meeting(
         self, folder: StartFolder, membership: NodeMembership, reason: str = ""
@@ -341,9 +354,6 @@ class Rendezvous:
         try:
             if allocation.problem:
                 raise ValueError(allocation.problem)
-            if self._job is None:
-                # Reading the job may run the user's script.
-                join_allocation(self._run_dir)
             config, faults = self._read_job()
             config = self._corrected(config)
             endpoints = config.store.endpoints

@@ -45,6 +45,7 @@ from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.store.job_address import PASSWORD
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd
@@ -56,7 +57,6 @@ from everstep.trainer.launch.allocation_meeting import (
     job_file,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
-from everstep.trainer.launch.local import PASSWORD
 from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import all_settings

@@ -16,9 +16,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from everstep.elastic.allocation.node_membership import NodeMembership
-from everstep.elastic.allocation.node_rendezvous import current_start
 from everstep.elastic.launch.code import Code, stored_digests
+from everstep.elastic.linux.file_systems import raising_only_outages
 from everstep.elastic.planning.explain import few
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.open import open_store
@@ -83,9 +82,9 @@ def final_code(
 
 
 def join_allocation(run_dir: Path) -> None:
-    """Use the code snapshot in `run_dir` if a Slurm or torchrun job is already running there."""
-    with suppress(OSError):
-        if not _has_complete_snapshot() and current_start(run_dir).read(NodeMembership) is not None:
+    """Use the code snapshot of the Slurm or torchrun job that is running in `run_dir`."""
+    with raising_only_outages():
+        if not _has_complete_snapshot():
             _use(snapshot.read_archive(run_dir / CODE_FILE), run_dir)
 
 
@@ -94,7 +93,7 @@ def join_stored_job(config: RunConfig, run_dir: Path) -> None:
 
     The running job's file digests come from the key-value store.
     """
-    with suppress(OSError):
+    with raising_only_outages():
         if (config.script.path or config.model.provider) and not _has_complete_snapshot():
             saved = snapshot.read_archive(run_dir / CODE_FILE)
             if saved.digests() == _running_digests(config):

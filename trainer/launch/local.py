@@ -33,6 +33,7 @@ from everstep.elastic.run_files.run_dir import (
     reopen,
     write_missing,
 )
+from everstep.elastic.store.job_address import PASSWORD, runs_at
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.health.formatting import step_noun
@@ -44,8 +45,6 @@ from everstep.trainer.launch.resume import Resumable
 from everstep.trainer.script import snapshot
 from everstep.trainer.views.job_output import shown_job
 
-PASSWORD = "EVERSTEP_STORE_PASSWORD"
-"""The environment variable in which the launcher passes the store's password to its children."""
 REFUSALS = (OtherJob, NetworkRefused, EtcdMissing, StoreRefused, StoreUnavailable)
 """The errors that prevent a run with etcd from starting."""
 
@@ -85,7 +84,7 @@ def run_job(
             if run.checkpoint.is_on:
                 owner = _owner(run)
                 holding.callback(owner.remove)
-                owner.claim(print)
+                owner.claim(print, runs_at)
                 holding.enter_context(owner.renewed())
             result = _run(run, config, found, title)
             if result.relaunch is not None:

@@ -21,6 +21,7 @@ from everstep.elastic.launch.stored_job import end_job, request_drain
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.output import STDOUT
+from everstep.elastic.store.job_address import JobAddress
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.config.facts import relaunched
 from everstep.trainer.config.run import RunConfig
@@ -73,6 +74,7 @@ def run_controller(
     def launch(config: RunConfig) -> object:
         run = prepare(config, faults, run_dir, role).run
         run = replace(run, file=started.shared) if joins else run
+        run = replace(run, address=JobAddress.of(run.job, config.store, run.lease_seconds))
         run = with_launch_facts(run, os.environ)
         # A launcher shows the journal itself.
         silent = nullcontext(lambda _: None)

@@ -137,7 +137,7 @@ def test_addresses():
 
 def test_all_nodes_get_one_roll_and_a_dead_start_is_not_joined(tmp_path, monkeypatch):
     monkeypatch.setattr(node_rendezvous, "LOOK_SECONDS", 0.02)
-    folder = node_rendezvous.current_start(tmp_path)
+    folder = node_rendezvous.current_start(tmp_path, GIVEN)
 
     def attend(node):
         node_info = NodeInfo(node, "n", "1")
@@ -148,12 +148,12 @@ def test_all_nodes_get_one_roll_and_a_dead_start_is_not_joined(tmp_path, monkeyp
     with ThreadPoolExecutor(34) as threads:
         (membership,) = set(threads.map(attend, range(34)))
         assert [node_info.node for node_info in membership.node_infos] == list(range(34))
-        late = threads.submit(node_rendezvous.current_start, tmp_path)
+        late = threads.submit(node_rendezvous.current_start, tmp_path, GIVEN)
         while not late.done():
             folder.show_life()
     assert late.result() == folder
     os.utime(folder.path / "roll.json", (0, 0))
-    assert node_rendezvous.current_start(tmp_path).path.name == "2"
+    assert node_rendezvous.current_start(tmp_path, GIVEN).path.name == "2"
     assert [folder.decide(End(code, "")) for code in (18, 5)] == [True, False]
     assert folder.read(End).exit_code == 18
 

@@ -12,8 +12,7 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_membership import End, NodeMembership
 from everstep.elastic.allocation.node_numbers import Claim, NodeNumbers
 from everstep.elastic.allocation.node_rendezvous import StartFolder
-from everstep.elastic.run_files.cached_stats import CachedStats
-from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.store.job_address import JobAddress
 
 JOB = Allocation("rendezvous 7", 3, 0, "host", 1, "127.0.0.1", is_numbered=False)
 
@@ -44,7 +43,7 @@ def run_dir(tmp_path, monkeypatch):
 def launch(run_dir, monkeypatch):
     folder = StartFolder(run_dir / "allocations/1")
     folder.path.mkdir()
-    folder.decide(NodeMembership(JOB.name, 0, ()))
+    folder.decide(NodeMembership(JOB.name, 0, (), address=JobAddress("job", "{}", 1.0, True)))
     monkeypatch.setattr(StartFolder, "lives", lambda self: not self._is_over())
     return folder
 
@@ -83,16 +82,27 @@ def test_node_keeps_its_number_if_its_heartbeat_returns_after_a_stall(run_dir):
     assert spare.look() is None
 
 
-def test_silent_node_keeps_its_number_while_it_trains(run_dir, launch, monkeypatch):
-    stats = JobStats(members={"slot": "node1/0#1"}, ready={1: ("node1/0#1",)})
-    monkeypatch.setattr(CachedStats, "read", lambda *_: stats)
+@pytest.mark.parametrize(
+    ("has_heartbeat", "in_etcd", "claim"),
+    [
+        pytest.param(True, {0, 1, 2}, None, id="its storage hangs"),
+        pytest.param(False, {0, 1, 2}, None, id="all storage hangs"),
+        pytest.param(False, set(), None, id="all storage hangs at the start"),
+        pytest.param(True, None, None, id="the spare cannot reach etcd"),
+        pytest.param(True, {0, 2}, Claim(1, 1), id="it is lost"),
+        pytest.param(False, {0, 2}, Claim(1, 1), id="it is lost during a stall"),
+        pytest.param(False, None, Claim(1, 1), id="the job is dead"),
+    ],
+)
+def test_etcd_decides_whether_a_silent_node_keeps_its_number(
+    run_dir, launch, monkeypatch, has_heartbeat, in_etcd, claim
+):
+    monkeypatch.setattr(StartFolder, "lives", lambda _: has_heartbeat)
+    monkeypatch.setattr(JobAddress, "live_nodes", lambda _: in_etcd)
     silence(run_dir, 1)
     spare = newcomer(run_dir)
-    assert look_twice(spare) is None
-    # The whole launch falls silent, which may be a stall of the storage.
-    monkeypatch.setattr(StartFolder, "lives", lambda _: False)
-    assert not any(spare.look() for _ in range(node_numbers.MAX_SILENT_LOOKS))
-    assert spare.look() == Claim(1, 1)
+    assert look_twice(spare) == claim
+    assert not any(spare.look() for _ in range(100))
 
 
 def test_frozen_node_learns_that_it_was_replaced(run_dir, monkeypatch):

@@ -1,0 +1,77 @@
+"""What kind of file system a directory is on, and which of its errors pass by themselves."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+from uuid import uuid4
+
+import psutil
+
+_OF_SHARED_STORAGE: Final = (errno.EDQUOT, errno.ESTALE, errno.EIO, errno.ENOTCONN, errno.ESHUTDOWN)
+"""The last two come from a FUSE mount without its daemon, and from an evicted Lustre client."""
+_OUTAGES: Final = (*_OF_SHARED_STORAGE, errno.ENOSPC, errno.ETIMEDOUT, errno.EREMOTEIO)
+_NO_LINKS: Final = (errno.ENOSYS, errno.EPERM, errno.ENOTSUP, errno.EMLINK)
+
+
+def outage_in(error: BaseException) -> OSError | None:
+    """Return the outage of storage that has caused `error`, if one has."""
+    for cause in (error, error.__cause__):
+        if isinstance(cause, OSError) and cause.errno in _OUTAGES:
+            return cause
+    # Only the text is left of an error in another process, or of one in a list of problems.
+    for number in _OF_SHARED_STORAGE:
+        if os.strerror(number) in str(error):
+            return OSError(number, os.strerror(number))
+    return None
+
+
+@contextmanager
+def raising_only_outages() -> Iterator[None]:
+    """Suppress an OSError such as a missing file, but none that leaves the answer unknown."""
+    try:
+        yield
+    except OSError as error:
+        if outage_in(error):
+            raise
+
+
+def check_answers(folder: Path) -> None:
+    """Raise OSError if the storage of a directory, which need not exist, has an outage."""
+    for path in (folder, *folder.parents):
+        with raising_only_outages():
+            # NFS would answer a stat from its cache.
+            os.close(os.open(path, os.O_RDONLY | os.O_DIRECTORY))
+            return
+
+
+def has_hard_links(folder: Path) -> bool:
+    """Create `folder`, and try to write and link a file there. Raises OSError."""
+    folder.mkdir(parents=True, exist_ok=True)
+    file, link = (folder / f"{uuid4().hex}.partial" for _ in range(2))
+    try:
+        file.write_bytes(b"\n")
+        try:
+            os.link(file, link)
+        except OSError as error:
+            if error.errno in _NO_LINKS:
+                return False
+            raise
+        return True
+    finally:
+        for path in (file, link):
+            with suppress(OSError):
+                path.unlink()
+
+
+def is_on_overlay(folder: Path) -> bool:
+    """Return whether a directory, which need not exist, is in a container's own file system."""
+    path = Path(os.path.realpath(folder))
+    with suppress(OSError):
+        kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+        return "overlay" in next((kinds[it] for it in (path, *path.parents) if it in kinds), "")
+    return False

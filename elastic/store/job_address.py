@@ -1,0 +1,122 @@
+"""Asks a job's etcd whether the job runs, on behalf of a process that is no part of it.
+
+A heartbeat in a file also stops when the storage hangs. So the file has this address too, and
+whoever finds the heartbeat stale asks here before taking anything over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Self
+
+import msgspec
+
+from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.linux.file_systems import outage_in
+from everstep.elastic.protocol.keys import AGENTS, job_prefix, leader_key
+from everstep.elastic.store.port import StoreRefused, StoreUnavailable
+
+PASSWORD = "EVERSTEP_STORE_PASSWORD"
+"""The environment variable in which the launcher passes the store's password to its children."""
+CONNECT_SECONDS = 2.0
+ANSWER_SECONDS = 10.0
+LOOK_SECONDS = 1.0
+
+
+class JobAddress(msgspec.Struct, frozen=True):
+    """Where the etcd of one launch of a job is. It names credentials, but contains none."""
+
+    job: str
+    store: str
+    """The store's settings as JSON."""
+    lease_seconds: float
+    """The longest time for which a dead process stays registered."""
+    is_private: bool = False
+    """Whether this etcd ends with the launch, and has a certificate that no other one has."""
+    mark: tuple[str, str] = ("", "")
+    """A key and its value, which tell this launch from later ones in the user's own etcd."""
+
+    @classmethod
+    def of(cls, job: str, store: StoreConfig, lease_seconds: float) -> Self:
+        """Return the address of a job, as yet without a `mark`."""
+        if store.password is not None:
+            store = store.model_copy(update={"password": None, "password_env": PASSWORD})
+        return cls(job, store.model_dump_json(exclude_defaults=True), lease_seconds)
+
+    def marked(self, key: str, value: str) -> Self:
+        """Return the address of the launch during which `key` has this value."""
+        return msgspec.structs.replace(self, mark=(key, value))
+
+    def line(self) -> str:
+        """Return the address as `runs_at` takes it."""
+        return msgspec.json.encode(self).decode()
+
+    def live_nodes(self) -> set[int] | None:
+        """Return the nodes whose agents hold a lease, or None unless the launch answers.
+
+        Raises OSError if an outage of the storage hides the certificate.
+        """
+        try:
+            return asyncio.run(self._ask())
+        except (TimeoutError, StoreUnavailable, StoreRefused):
+            return None
+        except ValueError as error:
+            if outage := outage_in(error):
+                raise outage from None
+            return None
+
+    def runs(self) -> bool:
+        """Return whether the launch is alive, which may take a lease's time. Raises OSError."""
+        # The user's etcd outlives a killed job, and is a little late in ending its leases.
+        certain_at = time.monotonic() + self.lease_seconds + 2 * LOOK_SECONDS
+        while self.live_nodes() is not None:
+            if self.is_private or time.monotonic() > certain_at:
+                return True
+            time.sleep(LOOK_SECONDS)
+        return False
+
+    async def _ask(self) -> set[int] | None:
+        config = StoreConfig.model_validate_json(self.store)
+        # gRPC would keep trying a port that refuses it, and so delay the start after a dead job.
+        if not await _any_listens(config.endpoints):
+            return None
+        from everstep.elastic.store.open import open_store
+
+        key, value = self.mark
+        prefix = job_prefix(self.job) + AGENTS
+        async with open_store(config, Path(os.devnull)) as store, asyncio.timeout(ANSWER_SECONDS):
+            agents = (await store.get_prefix(prefix)).values
+            nodes = {int(agent.removeprefix(prefix)) for agent in agents}
+            if self.is_private:
+                return nodes
+            is_held = bool(nodes or await store.get(leader_key(self.job)))
+            return nodes if is_held and await store.get(key) == value.encode() else None
+
+
+def runs_at(line: str) -> bool:
+    """Return whether `line` is the address of a launch that is alive. Raises OSError."""
+    with suppress(msgspec.DecodeError):
+        return msgspec.json.decode(line, type=JobAddress).runs()
+    return False
+
+
+async def _any_listens(endpoints: Sequence[str]) -> bool:
+    for answer in asyncio.as_completed([_listens(endpoint) for endpoint in endpoints]):
+        if await answer:
+            return True
+    return False
+
+
+async def _listens(endpoint: str) -> bool:
+    host, _, port = endpoint.rpartition(":")
+    with suppress(OSError):
+        async with asyncio.timeout(CONNECT_SECONDS):
+            _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+        writer.close()
+        return True
+    return False
