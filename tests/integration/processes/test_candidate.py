@@ -481,12 +481,13 @@ def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_
 
 def test_a_leader_whose_storage_hangs_gives_way_to_another(tmp_path, monkeypatch):
     is_back = threading.Event()
+    plain_read = journal_module.read_brief_journal
 
     def read(run_dir):
         assert run_dir.name == "well" or is_back.wait(TIMEOUT_SECONDS)
-        return journal_module.read_brief_journal(run_dir)
+        return plain_read(run_dir)
 
-    monkeypatch.setattr("everstep.elastic.run_files.journal.read_brief_journal", read)
+    monkeypatch.setattr(journal_module, "read_brief_journal", read)
     monkeypatch.setattr("everstep.elastic.leader.candidate.OPEN_SECONDS", 0.01)
 
     async def main():
