@@ -217,6 +217,15 @@ def _control_plane(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
 
 
 def _storage(jobs: Jobs, limits: Thresholds) -> Iterator[Alert]:
+    yield Alert(
+        "EverstepStorageHangs",
+        f"{jobs.value('everstep_storage_hanging_nodes')} > 0\n  unless {jobs.over}",
+        "1m",
+        "warning",
+        "The storage of {{ $labels.job }} hangs",
+        "Calls to a file system do not return on {{ $value }} of the job's nodes. Ranks that need "
+        "it wait, and no GPU is at fault." + quoted("everstep_storage_hangs", "line", "Where"),
+    )
     failures = jobs.value("everstep_checkpoint_failures", 'tier="shared"')
     yield Alert(
         "EverstepSavesFail",

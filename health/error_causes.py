@@ -52,6 +52,7 @@ _OF_CONNECTION: Final = re.compile(
     "|NCCL communicator was aborted|NCCL operation timed out|collective operation timeout"
     r"|Aborting process on rank \d+ due to timeout"
 )
+OF_TIMEOUT: Final = re.compile("timed out|timeout", re.IGNORECASE)
 OF_BACKEND: Final = re.compile(
     "DistBackendError(?!.*invalid (usage|argument))|watchdog thread terminated"
 )

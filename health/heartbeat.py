@@ -32,6 +32,10 @@ from everstep.health.hangs import StackSnapshot
 
 RECENT_SPANS = 64
 """The number of an activity's latest durations from which its hang timeout is learned."""
+UNLIMITED_SECONDS = 365 * 86400.0
+"""The patience for work that may take any time."""
+DEFAULT_TIMEOUT_SECONDS = 600.0
+"""The collective timeout of a script whose flags are unknown."""
 
 
 class Activity(StrEnum):

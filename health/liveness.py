@@ -26,6 +26,9 @@ Between the two its stall is *tentative*, and counts only if a collective has ti
 A worker may announce a pause in which it cannot send heartbeats, for example to export a profile.
 During the pause only `Stopped` applies, and the node does not count as stalled.
 
+While storage holds up a worker, its deadlines keep beginning anew. So do those of all workers while
+the controller says that storage holds up the job (`elastic.controller.megatron.hung_storage`).
+
 Each signal is given once, and the process is then about to be killed. Until it has ended, its node
 does not count as stalled, because the failure will release the workers that wait for it.
 
@@ -37,6 +40,7 @@ delayed agent detects hangs later, but never blames a worker for its own delay.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field, replace
@@ -44,13 +48,23 @@ from dataclasses import dataclass, field, replace
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
 from everstep.health.events import DeviceId
 from everstep.health.hangs import Cause, Hang, StackSnapshot
-from everstep.health.heartbeat import RECENT_SPANS, USER_CODE, Activity, Heartbeat, Span
+from everstep.health.heartbeat import (
+    DEFAULT_TIMEOUT_SECONDS,
+    RECENT_SPANS,
+    UNLIMITED_SECONDS,
+    USER_CODE,
+    Activity,
+    Heartbeat,
+    Span,
+)
 from everstep.health.policy import (
+    STORAGE_LOOKS,
     Deadline,
     LivenessSettings,
     look_seconds,
     overdue_seconds,
     progress_deadline,
+    storage_look_seconds,
     user_code_deadline,
 )
 
@@ -105,6 +119,9 @@ class _Worker:
     stopped_since: float | None = None
     newest: Heartbeat | None = None
     excused_until: float = 0.0
+    held_at: float = -math.inf
+    """When storage last held up this worker, or one that it may wait for."""
+    is_span_held: bool = False
     is_signaled: bool = False
     spans: dict[Activity, deque[Span]] = field(default_factory=dict)
     """The recent periods of each activity, except in a recovery and the first step after one."""
@@ -112,8 +129,10 @@ class _Worker:
     def learn(self, span: Span) -> None:
         if span.cold:
             self.spans.clear()
-        else:
+        elif not self.is_span_held or span.activity not in self.spans:
             self.spans.setdefault(span.activity, deque(maxlen=RECENT_SPANS)).append(span)
+        # A deadline that was learned from a wait for storage would delay finding the next hang.
+        self.is_span_held = False
 
     def exceeded(
         self,
@@ -165,6 +184,8 @@ class Liveness:
         self._workers: dict[DeviceId, _Worker] = {}
         self._called_at = now
         self._attention = 0.0
+        self._job_held_at = -math.inf
+        self._timeout_seconds = DEFAULT_TIMEOUT_SECONDS
 
     def started(self, device: DeviceId, incarnation: int, now: float) -> None:
         """Start monitoring a process, in place of any earlier one on its device."""
@@ -185,6 +206,7 @@ class Liveness:
         worker.heard_at = self._attention
         worker.stopped_since = None
         worker.newest = heartbeat
+        self._timeout_seconds = heartbeat.timeout_seconds or self._timeout_seconds
         for span in heartbeat.finished:
             worker.learn(span)
         if heartbeat.stack_snapshot is not None and heartbeat.stack_snapshot.is_rare:
@@ -202,6 +224,57 @@ class Liveness:
             limits = self._settings
             seconds = pause * limits.progress_initial_seconds or limits.heartbeat_timeout_seconds
             worker.excused_until = self._attention + seconds
+
+    def still(self) -> set[DeviceId]:
+        """Return the workers that have shown no progress since the last look at the storage."""
+        seconds = storage_look_seconds(self._settings)
+        return {it for it, worker in self._workers.items() if self._still_for(worker) >= seconds}
+
+    def _still_for(self, worker: _Worker) -> float:
+        beat = worker.newest
+        if beat is None or beat.current.activity is Activity.AWAITING_PLAN:
+            return math.inf
+        taken = beat.current.own_seconds if beat.waiting_seconds is None else beat.waiting_seconds
+        return taken + self._attention - worker.heard_at
+
+    def hold(self, hanging: Collection[DeviceId | None]) -> list[DeviceId]:
+        """Excuse and return the workers that storage holds up.
+
+        `hanging` has those with a thread that waits for it, and None for the node's other
+        processes, on which a worker depends until it is ready.
+        """
+        held = []
+        for device in sorted(self.still()):
+            worker = self._workers[device]
+            if device in hanging or (None in hanging and worker.newest is None):
+                self._hold(worker)
+                held.append(device)
+        return held
+
+    def hold_all(self) -> None:
+        """Excuse all workers, because storage holds up one somewhere in the job."""
+        self._job_held_at = self._attention
+        for worker in self._workers.values():
+            self._hold(worker)
+
+    def _hold(self, worker: _Worker) -> None:
+        worker.held_at = self._attention
+        worker.is_span_held = True
+
+    @property
+    def moves_despite_storage(self) -> bool:
+        """Whether a worker makes progress, although the job is said to be held up."""
+        seconds = storage_look_seconds(self._settings)
+        if self._attention > self._job_held_at + STORAGE_LOOKS * seconds:
+            return False
+        return any(self._still_for(worker) < 2 * seconds for worker in self._workers.values())
+
+    @property
+    def collective_timeout(self) -> float:
+        """The time for which this node's ranks could keep the others waiting under torchrun."""
+        beats = (worker.newest for worker in self._workers.values() if worker.newest)
+        is_unlimited = any(beat.patience_seconds >= UNLIMITED_SECONDS for beat in beats)
+        return UNLIMITED_SECONDS if is_unlimited else self._timeout_seconds
 
     def last_step(self, device: DeviceId, incarnation: int) -> int | None:
         """Return the step that a process was in at its last heartbeat, if it has sent one."""
@@ -286,7 +359,7 @@ class Liveness:
     def _silence(self, device: DeviceId, worker: _Worker) -> Signal | None:
         """Return a hang signal if a worker has been stopped or without heartbeats for too long."""
         settings, incarnation = self._settings, worker.incarnation
-        silent = self._attention - worker.heard_at
+        silent = self._attention - max(worker.heard_at, worker.held_at)
         if worker.stopped_since is not None:
             stopped = self._attention - worker.stopped_since
             if stopped >= settings.stopped_timeout_seconds:
@@ -309,7 +382,7 @@ class Liveness:
         if current.activity in (Activity.AWAITING_PLAN, Activity.AWAITING_STEP):
             return None
         # Nothing is added for the time since the heartbeat: the activity may have ended by now.
-        own = current.own_seconds
+        own = min(current.own_seconds, self._attention - worker.held_at)
         deadline = worker.exceeded(self._settings, current, own, lambda span: span.own_seconds)
         if deadline is None:
             return None
@@ -324,6 +397,7 @@ class Liveness:
         silent = self._attention - worker.heard_at > overdue_seconds(self._settings)
         if waiting is None or silent or self._attention < worker.excused_until:
             return None
+        waiting = min(waiting, self._attention - worker.held_at)
         deadline = worker.exceeded(
             self._settings, current, waiting, lambda span: span.longest_wait_seconds
         )

@@ -59,6 +59,15 @@ def look_seconds(settings: LivenessSettings) -> float:
     return min(settings.heartbeat_seconds, settings.stopped_timeout_seconds / 2)
 
 
+STORAGE_LOOKS = 4
+"""The number of looks for which news of storage that hangs stays valid, unless it is repeated."""
+
+
+def storage_look_seconds(settings: LivenessSettings) -> float:
+    """Return the interval at which an agent looks for storage that hangs, ahead of any deadline."""
+    return min(settings.heartbeat_timeout_seconds, settings.progress_floor_seconds, 30.0) / 6
+
+
 def overdue_seconds(settings: LivenessSettings) -> float:
     """Return after how many seconds a missing heartbeat is suspicious, and not merely late."""
     return 2 * settings.heartbeat_seconds

@@ -259,6 +259,16 @@ tests:
         eval_time: 150m
         exp_samples: [{labels: '{alertname="EverstepCheckpointOld", job="fires"}', value: 1}]
 
+  - name: EverstepStorageHangs
+    interval: 1m
+    input_series:
+      - {series: 'everstep_storage_hanging_nodes{job="fires"}', values: '0x3 1 3 2'}
+      - {series: 'everstep_storage_hanging_nodes{job="nearly"}', values: '0 2 2 2 2 0 2'}
+    promql_expr_test:
+      - expr: sum by (alertname, job) (ALERTS{alertstate="firing", alertname="EverstepStorageHangs"})
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="EverstepStorageHangs", job="fires"}', value: 1}]
+
   - name: EverstepSavesFail
     interval: 1m
     input_series:

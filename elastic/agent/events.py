@@ -17,6 +17,7 @@ from everstep.elastic.protocol.messages import (
     RemoveOld,
     SnapshotDamaged,
     SnapshotWritten,
+    StorageChecked,
     StoreMessage,
     WorkerMessage,
     WriteSnapshot,
@@ -201,6 +202,13 @@ class StallChecked:
 
 
 @dataclass(frozen=True, slots=True)
+class StorageNews:
+    """A look for storage that hangs has found something that the controller must know."""
+
+    report: StorageChecked
+
+
+@dataclass(frozen=True, slots=True)
 class TimerExpired:
     """A timer expired without being canceled."""
 
@@ -222,6 +230,7 @@ Event: TypeAlias = (
     | HardwareSeen
     | ProbeNews
     | StallChecked
+    | StorageNews
     | TimerExpired
     | SnapshotDamaged
     | SnapshotWritten

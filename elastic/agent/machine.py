@@ -102,6 +102,7 @@ from everstep.elastic.protocol.messages import (
     StepTrained,
     Stop,
     StopRequested,
+    StorageHolds,
     StoreMessage,
     UserCodeSlow,
     WarmedUp,
@@ -337,7 +338,7 @@ class AgentMachine:
                 return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | Finalize() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
-            case SnapshotRequested():
+            case SnapshotRequested() | StorageHolds():
                 return [self._send_to_ready(event)]
             case WarmSpares():
                 idle = tuple(member for member in self.devices.ready if member in event.members)
@@ -390,6 +391,8 @@ class AgentMachine:
             case events.StallChecked():
                 at_once = self._progress.record_stall(event.stall)
                 return self._report_progress() if at_once else []
+            case events.StorageNews(report):
+                return self.notify(report)
             case events.AskedToLeave(at):
                 return self._drain(at)
             case Notice.MUST_EXIT | Notice.KILL_EXPECTED:

@@ -69,7 +69,7 @@ class HealthConfig(Settings):
     a collective still ends at its own timeout (docs/hardware.md)."""
     data_timeout_seconds: Seconds = 600.0
     """Seconds that a rank may wait for its data loader. It is killed after this time plus
-    health.progress_floor_seconds.
+    health.progress_floor_seconds, unless a file system hangs (docs/hardware.md).
 
     On the frozen loop, a longer read counts as an exception of the data set
     (docs/own-loop/user-code.md). While a worker waits, `everstep status` shows `waiting_for_data`.

@@ -88,6 +88,7 @@ from everstep.elastic.protocol.messages import (
     SignsDropped,
     StepDone,
     StopRequested,
+    StorageChecked,
     UserCodeSlow,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -429,6 +430,7 @@ class Controller:
         self._job.quiescence.postpone(event.seconds)
         self._job.adoption.postpone(event.seconds)
         self._job.stalls.postpone(event.seconds)
+        self._job.storage.postpone(event.seconds)
         for saves in self._job.tiers.values():
             saves.postpone(event.seconds)
         return [StoreOutageEntry(seconds=event.seconds)]
@@ -526,6 +528,9 @@ class Controller:
                 # This worker cannot stop until its code returns, nor can ranks that await it.
                 job.quiescence.extend(now, job.quiescence.timeout_seconds)
                 return job.slow_user_code.record(note)
+            case StorageChecked():
+                job.storage.record(note, now)
+                return []
             case ProfileProgress():
                 self._profiles.record(note, now)
                 return [journal_entries.profile_entry(note)]

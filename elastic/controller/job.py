@@ -45,6 +45,7 @@ from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.slow_user_code import SlowUserCode
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.controller.start import Start
+from everstep.elastic.controller.storage_waits import StorageWaits
 from everstep.elastic.controller.tiers import Tiers
 from everstep.elastic.controller.updates import Updates
 from everstep.elastic.planning.job_shape import JobShape, preferred_devices
@@ -164,6 +165,7 @@ class Job(ABC):
         """The latest generation that rolled back. Steps of earlier generations do not count."""
         self.failures = Failures()
         self.stalls = Stalls()
+        self.storage = StorageWaits(self.members, limits)
         self.slow_user_code = SlowUserCode(limits, self.loop)
         self.anomalies = Anomalies(inputs.reruns)
 
@@ -570,7 +572,7 @@ class Job(ABC):
 
     def situation(self, now: float) -> Situation:
         """Return the planner's input: the workers, their reports, and the GPUs to avoid."""
-        degraded = self.members.degraded() | self.scaling.vacated
+        degraded = self.members.degraded() | self.scaling.vacated | self._without_storage()
         asked = self.members.asked_to_leave().union(self.slow.left_out)
         leaving = self.members.leaving() | self.pending_reruns.devices
         return Situation(
@@ -591,6 +593,13 @@ class Job(ABC):
             bad_nodes=self.members.nodes_on(self.shape.bad_hosts),
             damaged_nodes=self.members.damaged_nodes(),
         )
+
+    def _without_storage(self) -> frozenset[DeviceId]:
+        """Return the GPUs of the unused nodes whose storage alone hangs."""
+        if not self.storage.nodes or self.storage.is_widespread:
+            return frozenset()
+        nodes = self.storage.nodes.keys() - {member.device.node for member in self.placed}
+        return frozenset(device for device in self.members.devices if device.node in nodes)
 
     def _quarantined(self, now: float) -> frozenset[DeviceId]:
         """Return the GPUs that the next plan must avoid because they failed too often.

@@ -113,6 +113,10 @@ class Quiescence:
         """Wait again for a worker that has answered, because it is being killed."""
         self._awaited[member] = member
 
+    def excuse(self, member: Member) -> None:
+        """Stop waiting for a worker that lives, but may never be able to answer."""
+        self._awaited.pop(member, None)
+
     def record_lost(self, member: Member) -> None:
         """Stop waiting for the worker `member`, which has failed."""
         if self._awaited.pop(member, None) is not None:

@@ -33,6 +33,7 @@ WARNINGS: dict[type[JournalEntry], str] = {
     failures.FailureEntry: "Failure",
     failures.HangEntry: "Hang",
     job.CommandSilentEntry: "Hang",
+    failures.StorageHangsEntry: "StorageHangs",
     failures.QuarantinedEntry: "Quarantined",
     failures.RetryEntry: "KeepsFailing",
     failures.PodTroubleEntry: "PodNotRunning",

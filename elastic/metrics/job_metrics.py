@@ -37,7 +37,8 @@ from everstep.elastic.metrics.series import (
 from everstep.elastic.planning.protection import Level
 from everstep.elastic.protocol.bans import Subject
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry
+from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
+from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry, TookOverEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 from everstep.elastic.run_files.cached_stats import CachedReader
 from everstep.elastic.run_files.job_stats import PHASES, JobStats
@@ -54,6 +55,7 @@ class JobMetrics:
         self._counts = JobCounts()
         self._cached: CachedReader[JobCounts] | None = None
         self._minutes_waiting = 0
+        self._storage: StorageHangsEntry | None = None
 
     @property
     def _stats(self) -> JobStats:
@@ -74,11 +76,19 @@ class JobMetrics:
             self._counts.add(entry)
             if isinstance(entry, FilesWrittenLateEntry):
                 self._minutes_waiting = 0
+            hang = self._storage
+            if isinstance(entry, TookOverEntry) and hang and hang.at < entry.at:
+                # The new leader says so again if the storage still hangs.
+                self._storage = None
 
     def note(self, entry: JournalEntry | StepLine) -> None:
-        """Count the leader's notices that the run's files cannot be written."""
+        """Take from the leader itself what the run's files cannot say while storage fails."""
         if isinstance(entry, FilesWaitNotice):
             self._minutes_waiting += 1
+        elif isinstance(entry, StorageHangsEntry):
+            self._storage = entry
+        elif isinstance(entry, StorageAnswersEntry):
+            self._storage = None
 
     def collect(self, now: float) -> list[Metric]:
         """Return all metrics of the job at the time `now`."""
@@ -94,6 +104,7 @@ class JobMetrics:
                 *self._checkpoints(now),
                 *self._time(now),
                 *self._trouble(),
+                *self._hung_storage(),
                 *self._spikes(),
                 *self._devices(),
                 *self._protection(),
@@ -255,6 +266,13 @@ class JobMetrics:
         yield counters("steps_lost", text, ("reason",), lost.items())
         text = "Largest observed jump of a host's wall clock, in seconds."
         yield gauge("clock_skew_seconds", text, self._stats.clock_skew)
+
+    def _hung_storage(self) -> Iterator[Metric]:
+        hang = self._storage
+        text = "Number of nodes on which calls to a file system hang now."
+        yield gauge("storage_hanging_nodes", text, len(hang.nodes) if hang else 0)
+        text = "Served, as 1, while storage hangs. The label names nodes, hosts and a file."
+        yield gauges("storage_hangs", text, "line", {hang.reason: 1} if hang else {})
 
     def _spikes(self) -> Iterator[Metric]:
         spikes, line = self._stats.spikes, self._stats.line

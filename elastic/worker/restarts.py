@@ -44,6 +44,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     SnapshotInterval,
     StepDone,
+    StorageHolds,
     WarmedUp,
     WarmSpares,
     WorkerHeartbeat,
@@ -109,7 +110,7 @@ class KillRank:
     """Kill the process that runs the training script. `RankEnded` follows."""
 
 
-Event: TypeAlias = Quiesce | Adopt | WarmSpares | RankEnded | Tick | RankMessage
+Event: TypeAlias = Quiesce | Adopt | WarmSpares | StorageHolds | RankEnded | Tick | RankMessage
 Effect: TypeAlias = StartRank | StartWarmUp | StopRank | RestAsSpare | KillRank | WorkerMessage
 """The actions that `Restarts` asks for. The messages among them must be sent to the agent."""
 
@@ -140,6 +141,7 @@ class _Run:
     handles_sigterm: bool = False
     got_sigterm: bool = False
     is_gpu_busy: bool = False
+    held_at: float = -math.inf
     communicators: CommunicatorCounts = field(default_factory=CommunicatorCounts)
 
 
@@ -194,6 +196,9 @@ class Restarts:
                 effects = self._adopt(plan, now) if plan.generation > self._planned else []
             case WarmSpares():
                 effects = self._warm_up(event, now)
+            case StorageHolds():
+                self._wait_for_storage(now)
+                effects = []
             case Tick():
                 effects = self._time_out(now) if now >= self.deadline else []
             case RankEnded(how, by_network=True):
@@ -290,6 +295,16 @@ class Restarts:
         self._enter(Stage.WARMING, now, order.seconds)
         return [StartWarmUp(self._command)]
 
+    def _wait_for_storage(self, now: float) -> None:
+        """Begin anew the time for a phase of the start, and for finishing a step or a save."""
+        if self._run is None:
+            return
+        self._run.held_at = now
+        if self._late_at < math.inf:
+            self._begin_phase(self._run.plan, now)
+        if self.stage is Stage.RUNNING and self._order is not None and not self._order.urgent:
+            self._kill_at = now + self.pause_seconds
+
     def admit_test(self, order: RunPairTest) -> bool:
         """Return whether to test the network, which a late order must not do beside training."""
         is_due = order.generation > self._planned and order.at > self._tested_at
@@ -381,6 +396,12 @@ class Restarts:
             why = f"its start was stuck after {duration(self._late_at - self._since)}"
             return self._give_up(why, now)
         if self.stage is Stage.RUNNING:
+            return self._kill(now)
+        if self._run is not None and self._run.held_at >= self._since:
+            # That says nothing about the GPU, or about recoveries in place.
+            self._why_new = "storage hung while it was to leave its step"
+            self._is_by_choice = True
+            self._was_gpu_busy = False
             return self._kill(now)
         task = "warm up" if self.stage is Stage.WARMING else "leave its step and abort"
         allowed = duration(round(self._kill_at - self._since, 3))

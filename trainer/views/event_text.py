@@ -42,6 +42,8 @@ from everstep.elastic.protocol.journal.failures import (
     RetryEntry,
     SnapshotNotLoadedEntry,
     StalledEntry,
+    StorageAnswersEntry,
+    StorageHangsEntry,
     StragglerEntry,
 )
 from everstep.elastic.protocol.journal.job import (
@@ -135,6 +137,8 @@ SENTENCES: dict[type[JournalEntry], str] = {
         "WARNING: No rank has printed anything for {seconds:g} s, so the command may hang. Set "
         "health.silence_timeout_seconds to have such a command restarted"
     ),
+    StorageHangsEntry: "WARNING: {reason}",
+    StorageAnswersEntry: "No node waits for storage anymore, after {seconds:.0f} s",
     LateStartEntry: "The job starts late: {reason}",
     DrainedEntry: "node{node} is drained and can be removed",
     PodTroubleEntry: "node{node} has no agent. The status of its pod is: {reason}",

@@ -153,6 +153,8 @@ class MegatronEnding:
         if self._ended is not None:
             ended, awaited_until = self._ended
             is_known = not self._saves.is_on or self._saves.holds(ended.step - 1)
+            if job.ending is None and now < awaited_until and job.storage.held_among(job.placed):
+                self._ended = ended, now + job.limits.quiesce_timeout_seconds
             if not is_known and now < awaited_until:
                 return []
             if ends := self._with_script(ended):

@@ -17,6 +17,7 @@ This loop adds the following to the phases that every `Job` has:
 - **The first recovery of each kind repeats a step**, and must give its result (`recovery_checks`).
 - **Layouts must fit into GPU memory**, judging by the ranks' peak (`memory_readings`).
 - **One table** decides what follows a failed plan (`policy`), such as a ban or a pause (`retries`).
+- **Storage that hangs** suspends all deadlines, and may cost a node (`hung_storage`).
 - **A wrong result** leads to a rerun or a halt (`wrong_results`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command may change** while the job runs (`command_updates`).
@@ -38,6 +39,7 @@ from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.hung_ranks import HungRanks
+from everstep.elastic.controller.megatron.hung_storage import HungStorage
 from everstep.elastic.controller.megatron.in_place import InPlace
 from everstep.elastic.controller.megatron.journal_entries import plan_entry, restored_entry
 from everstep.elastic.controller.megatron.memory_readings import MemoryReadings
@@ -59,6 +61,7 @@ from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.controller.megatron.terminations import Terminations
 from everstep.elastic.controller.megatron.warm_ups import WarmUps
 from everstep.elastic.controller.megatron.wrong_results import WrongResults
+from everstep.elastic.controller.phases import OVER
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import with_command
 from everstep.elastic.planning.megatron.full_replicas import rules_of
@@ -152,6 +155,7 @@ class MegatronJob(Job):
         self._memory = MemoryReadings(self, self._learn_memory)
         self._pauses = Pauses(self)
         self._hung = HungRanks(self, self.errors)
+        self._hung_storage = HungStorage(self, policy)
         self._in_place = InPlace(self, policy, self._pauses, self._why_new_processes)
         self._warm_ups = WarmUps(self, self._in_place)
         self._kept: RanksKept | None = None
@@ -802,12 +806,13 @@ class MegatronJob(Job):
 
     def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
         """Store the failure policy's record, and save if needed nodes were told to stop."""
-        if not is_tick:
-            return self.policy.store()
+        result = self._hung_storage.check(now, is_tick=is_tick)
+        if not is_tick or self.phases.current in OVER:
+            return result + self.policy.store()
         if self.has_trained and not self.is_announced:
             self.policy.release(now)
         self.policy.collect(now)
-        stored = self.policy.store()
+        stored = result + self.policy.store()
         return stored + (self._kill_leaving_ranks(now) or self._terminations.check(now))
 
     def halt(self, reason: str, now: float) -> list[Effect]:

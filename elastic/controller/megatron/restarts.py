@@ -5,7 +5,8 @@ same number of GPUs, and the job is complete once it has exited with 0 on all of
 tells progress from a crash loop: a command that ran for long is assumed to have trained.
 
 A stopped process is a hang. Silence may be a long save, and most ranks never print, so it is one
-only if all ranks are silent, and the user has said for how long they may be.
+only if all ranks are silent, and the user has said for how long they may be. That time begins
+once no storage holds them up.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ from everstep.elastic.controller.ending import end
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
+from everstep.elastic.controller.megatron.hung_storage import HungStorage
 from everstep.elastic.controller.megatron.policy.evidence import Evidence
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import Restrictions
 from everstep.elastic.controller.megatron.replacements import Replacements
 from everstep.elastic.controller.megatron.saves import MegatronSaves
 from everstep.elastic.controller.megatron.terminations import without_nodes
+from everstep.elastic.controller.phases import OVER
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.megatron.planner import MegatronPlanner, Restart, State, plan_restart
@@ -81,6 +84,7 @@ class RestartsJob(Job):
         self.policy = FailurePolicy(self, inputs.record)
         self._restrictions = Restrictions(self)
         self.errors = self.policy.evidence
+        self._hung_storage = HungStorage(self, self.policy)
         self._failure = ""
         """The first exit with an error, or the first hang, under the latest plan."""
         self._silent: set[Member] = set()
@@ -130,9 +134,19 @@ class RestartsJob(Job):
             seconds = limits.silent_seconds
             if limits.silence_timeout_seconds is None:
                 return [CommandSilentEntry(generation=note.generation, seconds=seconds)]
+            self._record_silence(now)
+        return []
+
+    def _record_silence(self, now: float) -> None:
+        seconds = self.limits.silence_timeout_seconds
+        if seconds and self._is_silent and now >= self._hung_storage.held_at + seconds:
             text = f"all ranks silent for {duration(seconds)} (health.silence_timeout_seconds)"
             self._record_hang(Error(ErrorKind.HANG, text, now))
-        return []
+
+    def _check_silence(self, now: float) -> list[Effect]:
+        """Restart a command that has stayed silent after its storage came back."""
+        self._record_silence(now)
+        return self.complete_if_done(now) if self._failure else []
 
     @property
     def _is_silent(self) -> bool:
@@ -184,12 +198,15 @@ class RestartsJob(Job):
         return self.policy.judge(-1, now, is_unrelated=self._ran_seconds >= enough)
 
     def after_event(self, now: float, *, is_tick: bool) -> list[Effect]:
-        """Store the failure policy's record."""
-        if is_tick:
+        """Respond to storage that hangs, and store the failure policy's record."""
+        is_hung = self.limits.silence_timeout_seconds is not None and is_tick and self._is_silent
+        may_be_training = not (is_hung or self.is_announced)
+        result = self._hung_storage.check(now, is_tick=is_tick, may_be_training=may_be_training)
+        if is_tick and self.phases.current not in OVER:
             if now >= self.planned_at + self.limits.flap_window_seconds:
                 self.policy.release(now)
             self.policy.collect(now)
-        return self.policy.store()
+        return result + self.policy.store()
 
     # Plans.
 
@@ -252,8 +269,8 @@ class RestartsJob(Job):
         return journal_entries.plan_entry(plan, before, self.shape.sizes, lost_steps)
 
     def running_checks(self) -> Sequence[Check]:
-        """Return the check that shows `everstep status` that the job is alive."""
-        return (self._note_running,)
+        """Return the check of silence, and the one that shows `everstep status` a live job."""
+        return self._check_silence, self._note_running
 
     def _note_running(self, now: float) -> list[Effect]:
         if now < max(self._noted_at, self.planned_at) + STILL_RUNNING_SECONDS:

@@ -222,6 +222,22 @@ class HangEntry(JournalEntry, frozen=True, kw_only=True, tag="hang"):
     """The stack snapshots of the blamed workers and of some that wait for them, by GPU."""
 
 
+class StorageHangsEntry(JournalEntry, frozen=True, kw_only=True, tag="storage_hangs"):
+    """Calls to a file system have stopped returning, or now hang on other nodes than before."""
+
+    nodes: list[int]
+    """All nodes on which they hang."""
+    reason: str
+    """Some of these nodes with their hosts, and what one of them waits for."""
+
+
+class StorageAnswersEntry(JournalEntry, frozen=True, kw_only=True, tag="storage_answers"):
+    """No node of the job waits for storage anymore."""
+
+    seconds: float
+    """For how long some node was known to."""
+
+
 class StalledEntry(JournalEntry, frozen=True, kw_only=True, tag="stalled"):
     """All workers wait for each other, so the controller aborts their communicators.
 

@@ -34,6 +34,7 @@ from everstep.elastic.protocol.messages.agent_reports import (
     SignsDropped,
     SnapshotDamaged,
     SnapshotWritten,
+    StorageChecked,
     WorkerStatus,
 )
 from everstep.elastic.protocol.messages.commands import (
@@ -51,6 +52,7 @@ from everstep.elastic.protocol.messages.commands import (
     ScaleState,
     SnapshotRequested,
     Stop,
+    StorageHolds,
     WarmSpares,
     WholePlan,
     WriteSnapshot,
@@ -182,6 +184,8 @@ __all__ = [
     "StepTrained",
     "Stop",
     "StopRequested",
+    "StorageChecked",
+    "StorageHolds",
     "StoreMessage",
     "UserCodeSlow",
     "WarmSpares",
@@ -227,6 +231,7 @@ AgentMessage = (
     | NewFault
     | CheckUpdate
     | WarmSpares
+    | StorageHolds
     | RunPairTest
     | HealRequested
     | ProfileRequested
@@ -246,6 +251,7 @@ Order = (
     | WriteSnapshot
     | CheckUpdate
     | WarmSpares
+    | StorageHolds
     | RunPairTest
     | ScaleState
     | FailureRecord

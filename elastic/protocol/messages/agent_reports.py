@@ -89,6 +89,20 @@ class SignsDropped(msgspec.Struct, frozen=True, tag="SignsDropped", array_like=T
     count: int
 
 
+class StorageChecked(msgspec.Struct, frozen=True, tag="StorageChecked", array_like=True):
+    """A report that a node's storage hangs or answers again, or that its ranks are not held up."""
+
+    node: int
+    what: str = ""
+    """What one of the node's threads waits for, or "" if none does."""
+    held: tuple[Member, ...] = ()
+    """The workers that have such a thread, and show no progress."""
+    timeout_seconds: float = 0.0
+    """The script's collective timeout."""
+    is_moving: bool = False
+    """Whether a rank makes progress, although the controller says `StorageHolds`."""
+
+
 class Hung(msgspec.Struct, frozen=True, tag="Hung", array_like=True):
     """A report that a worker hangs, and that its agent is about to kill it."""
 
@@ -118,6 +132,7 @@ NodeNotice = (
     | ProbeChanged
     | SignsDropped
     | Hung
+    | StorageChecked
     | SnapshotDamaged
     | SnapshotWritten
 )

@@ -187,6 +187,13 @@ class WarmSpares(msgspec.Struct, frozen=True, tag="WarmSpares", array_like=True)
     seconds: float
 
 
+class StorageHolds(msgspec.Struct, frozen=True, tag="StorageHolds", array_like=True):
+    """The order that deadlines begin anew, because storage holds up a worker that the job needs.
+
+    It is repeated for as long as that lasts. Key ``commands/storage``.
+    """
+
+
 class ScaleState(msgspec.Struct, frozen=True, tag="ScaleState", array_like=True):
     """The job's requested number of replicas, and the number that it has reached. Key ``scale``."""
 

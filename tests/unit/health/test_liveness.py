@@ -490,3 +490,57 @@ def test_the_heartbeat_at_the_end_of_a_pause_does_not_count(waiting: float | Non
     signals = passing(liveness, 2, 3.5)
     liveness.observe(late, 3.5)
     assert liveness.stalled() if waiting else [type(each) for each in signals] == [NoProgress]
+
+
+# Storage that hangs.
+
+STUCK = {
+    "importing": lambda now: None,
+    "holding the GIL": lambda now: None if now else heartbeat(waiting=0.0),
+    "reading": lambda now: heartbeat(activity=Activity.DATA, own=now),
+    "waiting": lambda now: heartbeat(waiting=now),
+}
+
+
+def time_of_verdict(state: str, excuse: str = "", until: float = 0.0) -> float:
+    liveness = watch(FIRST)
+    for now in (tick / 4 for tick in range(10_000)):
+        if beat := STUCK[state](now):
+            liveness.observe(beat, now)
+        if liveness.expired(now, ()) or liveness.stalled():
+            return now
+        if now <= until and excuse == "peer":
+            liveness.hold_all()
+        elif now <= until and excuse:
+            liveness.hold({FIRST if excuse == "own" else None})
+    raise AssertionError("no verdict")
+
+
+@pytest.mark.parametrize("state", STUCK)
+@pytest.mark.parametrize("excuse", ["own", "peer"])
+def test_deadline_begins_anew_when_storage_answers(state: str, excuse: str) -> None:
+    assert time_of_verdict(state, excuse, until=1000.0) == 1000.0 + time_of_verdict(state)
+
+
+@pytest.mark.parametrize("state", STUCK)
+def test_agents_own_hung_files_excuse_only_a_starting_worker(state: str) -> None:
+    delay = time_of_verdict(state, "agent", until=1000.0) - time_of_verdict(state)
+    assert delay == (1000.0 if state == "importing" else 0.0)
+
+
+def test_worker_that_trains_is_not_held_by_its_background_threads() -> None:
+    liveness = watch(FIRST)
+    asked(liveness, heartbeat(waiting=0.1))
+    assert not liveness.hold({FIRST}) and not liveness.moves_despite_storage
+    liveness.hold_all()
+    assert liveness.moves_despite_storage
+
+
+def test_no_deadline_is_learned_from_a_wait_for_storage() -> None:
+    liveness = watch(FIRST)
+    asked(liveness, heartbeat(finished=[span(0.0, longest_wait=1.0)]))
+    liveness.hold_all()
+    asked(liveness, heartbeat(finished=[span(0.0, longest_wait=500.0)]))
+    for tick in range(42):
+        liveness.observe(heartbeat(waiting=tick / 4), tick / 4)
+    assert liveness.stalled()

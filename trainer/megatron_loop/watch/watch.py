@@ -40,7 +40,7 @@ from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import ErrorCause
 from everstep.health.hangs import StackSnapshot
-from everstep.health.heartbeat import Activity, ActivityLog, Heartbeat
+from everstep.health.heartbeat import UNLIMITED_SECONDS, Activity, ActivityLog, Heartbeat
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.steps.attention import time_attention
 from everstep.trainer.megatron_loop.adapter.steps.fault_points import FaultPoints
@@ -57,7 +57,6 @@ from everstep.trainer.process.profiler import Profiler
 COLD_STEPS: Final = 2
 """The number of first steps that compile kernels and open connections, so that their duration does
 not predict later steps."""
-UNLIMITED_SECONDS: Final = 365 * 86400.0
 _IDLE: Final = (Activity.AWAITING_PLAN, Activity.AWAITING_STEP)
 ENVIRONMENT: Final = {
     # NCCL's watchdog would abort the ranks that wait for a lost or stuck one, and their GPUs would

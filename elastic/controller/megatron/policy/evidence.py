@@ -38,7 +38,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     SnapshotInterval,
 )
-from everstep.health.error_causes import ErrorCause, cause_in
+from everstep.health.error_causes import OF_TIMEOUT, ErrorCause, cause_in
 from everstep.health.events import DeviceId, FaultKind
 
 MOST_SUSPECTS: Final = 256
@@ -90,6 +90,7 @@ class Evidence:
         self._devices: defaultdict[ErrorKind, set[DeviceId]] = defaultdict(set)
         self._fault_step: int | None = None
         self._has_aborted = False
+        self._has_timed_out = False
 
     def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
         """Restore which exceptions the journal already has."""
@@ -109,6 +110,11 @@ class Evidence:
 
     def add(self, error: Error) -> None:
         """Record an error."""
+        ends_plan = error.kind is ErrorKind.CONNECTION and not self._job.stops_at_once
+        if ends_plan and self._is_timeout_for_storage(error.text):
+            self._has_timed_out = True
+            text = f"a collective timed out while ranks waited for storage: {error.text}"
+            error = Error(ErrorKind.STORAGE, text, error.at, error.member)
         is_symptom = _ROW[error.kind] > _ROW[ErrorKind.KILL]
         # Reports of commits may arrive after that of the fault.
         fault_step = self._fault_step
@@ -122,6 +128,15 @@ class Evidence:
             if self._is_in_load(error):
                 # Code that trips over an unfit snapshot may work well with the next one.
                 self.first = replace(error, is_in_load=True, bug_in=None)
+
+    def _is_timeout_for_storage(self, text: str) -> bool:
+        return bool(OF_TIMEOUT.search(text) and self._job.storage.held_among(self._job.placed))
+
+    def take_timeout(self) -> bool:
+        """Return, once, whether a collective has timed out while ranks waited for storage."""
+        has_timed_out = self._has_timed_out
+        self._has_timed_out = False
+        return has_timed_out
 
     def _is_in_load(self, error: Error) -> bool:
         """Return whether the ranks' progress shows that loading a snapshot has led to `error`."""
@@ -238,6 +253,8 @@ class Evidence:
         if not may_be_software(failed) or not generation:
             return False
         if kind_of(failed) in OF_SOFTWARE or self._follows_abort(failed):
+            return True
+        if self._is_timeout_for_storage(failed.failure.crash or ""):
             return True
         plan = self._job.plans.get(generation)
         if plan is None or step <= plan.resume_step:

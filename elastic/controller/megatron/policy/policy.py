@@ -310,6 +310,9 @@ class FailurePolicy:
         if self.decision is not None or job.ending is not None or job.members.draining:
             # Nodes that were told to stop have no time for it.
             self._test = None
+        elif job.storage.nodes:
+            # A tester that waits for storage would make its node's links look broken.
+            self._test = None
         elif self._test is None and self._needs_test(now):
             seconds = job.limits.quiesce_timeout_seconds
             self._test = PairTests(job.members, self._generation, seconds, now)
@@ -422,6 +425,19 @@ class FailurePolicy:
         self._change(bans=(*self.record.bans, ban))
         self._job.members.reconsider()
 
+    def ban_for_storage(self, error: Error) -> None:
+        """End the plan with `error`, and do without its nodes, whose storage hangs."""
+        self.evidence.add(error)
+        ban = Ban(
+            subject=Subject.GPUS,
+            source=Source.FAILURES,
+            reason=error.text,
+            remedy="check the mounts there",
+            devices=tuple(map(str, error.devices)),
+            generation=self._generation,
+        )
+        self.ban(self._bans.timed(ban, self._job.limits.flap_window_seconds, error.at))
+
     def _forget(self, is_void: Callable[[Ban], bool]) -> None:
         self._change(
             bans=tuple(ban for ban in self.record.bans if not is_void(ban)),
@@ -449,10 +465,14 @@ class FailurePolicy:
             # The update may be the very remedy, such as smaller microbatches.
             self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
         timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
-        if over := [ban for ban in timed if (ban.until or now) <= now]:
+        due = (ban for ban in timed if (ban.until or now) <= now)
+        if over := [ban for ban in due if not self._lacks_storage(ban)]:
             self._expire(over)
             self._job.members.reconsider()
         self._forget(lambda ban: ban.until is not None and ban.until + DAY < now)
+
+    def _lacks_storage(self, ban: Ban) -> bool:
+        return any(DeviceId.parse(name).node in self._job.storage.nodes for name in ban.devices)
 
     def collect(self, now: float) -> None:
         """Bring the bans of the job's other parts up to date. These have no `generation`."""

@@ -53,6 +53,7 @@ def story():
             m.ScaleState(),
             FailureRecord(),
             m.LeaderAlive(),
+            m.StorageHolds(),
             m.Leave(0, 0),
         )
         yield from (m.WarmSpares(number, WORKERS, 10.0), m.SnapshotRequested(number))
@@ -115,6 +116,8 @@ def may_be_carried_out(copy, past):
             return copy == past[last] or UpdateChecked in since
         case m.WriteSnapshot():
             return copy == past[last] or m.SnapshotWritten in since
+        case m.StorageHolds():
+            return True
     return isinstance(
         copy,
         m.RemoveOld | m.WarmSpares | m.SnapshotRequested | m.FaultFiredNotice | m.HealRequested,

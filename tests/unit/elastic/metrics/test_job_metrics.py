@@ -16,6 +16,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
 from everstep.elastic.metrics.job_metrics import JobMetrics
+from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice, TrainedNotice
 from everstep.elastic.run_files.status import job_status
 
@@ -300,3 +301,13 @@ def test_the_stall_of_a_save_counts_once(in_line: float) -> None:
     saved = entry("checkpoint", 110.0, step=4, generation=1, bytes=9, blocked_seconds=3.0)
     found = series_of(fed([*BEGUN, saved, step(5, 111.0, save_seconds=in_line)]))
     assert value(found, "checkpoint_stall_seconds_total") == 3
+
+
+def test_hung_storage_shows_without_the_journals_file() -> None:
+    metrics = fed(BEGUN)
+    hangs = StorageHangsEntry(at=150.0, nodes=[1, 4], reason="Storage hangs")
+    metrics.note(hangs)
+    assert value(series_of(metrics), "storage_hanging_nodes") == 2
+    metrics.note(StorageAnswersEntry(seconds=60.0))
+    metrics.add(hangs)
+    assert value(series_of(metrics), "storage_hanging_nodes") == 0

@@ -22,6 +22,7 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     ScriptRaised,
     StepDone,
+    StorageHolds,
     WarmedUp,
     WarmSpares,
     WorkerHeartbeat,
@@ -232,3 +233,21 @@ def test_a_handler_of_sigterm_gets_a_limited_time(worker, end, now):
     assert kinds(worker.handle(stop(in_place=False, after_sigterm=True), 1)) == [StopRank]
     assert not worker.is_failure(RankEnded("SIGTERM"))
     assert worker.handle(end, now) == [KillRank()]
+
+
+def test_hung_storage_extends_a_pause_and_a_start_in_place(worker):
+    worker.handle(stop(urgent=False), 0)
+    starting = started(plan(1))
+    for each in worker, starting:
+        deadline = each.deadline
+        each.handle(StorageHolds(), 50)
+        assert each.deadline == deadline + 50
+
+
+def test_rank_that_storage_keeps_from_leaving_is_replaced_without_blame(worker):
+    worker.handle(stop(), 0)
+    worker.handle(GpuDraining(is_busy=True), 1)
+    worker.handle(StorageHolds(), 20)
+    assert worker.handle(Tick(), 30) == [KillRank()]
+    (answer,) = worker.handle(RankEnded(), 31)
+    assert answer.is_by_choice and not answer.is_gpu_busy

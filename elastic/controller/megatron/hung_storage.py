@@ -1,0 +1,137 @@
+"""What a job does while storage hangs. This module is pure.
+
+While storage holds up a worker that the job waits for, any other may be waiting for that one. So
+the controller keeps saying so, and each time all deadlines begin anew, on every node. One deadline
+takes their place: if no rank moves for the collective timeout, and the storage of most nodes works,
+the job goes on without the others. Where it hangs on most, nothing but waiting can help.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.job import Job
+from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.planning.explain import few
+from everstep.elastic.protocol.attempts import Error, ErrorKind
+from everstep.elastic.protocol.journal.failures import StorageAnswersEntry, StorageHangsEntry
+from everstep.elastic.protocol.messages import StorageHolds
+from everstep.elastic.protocol.topology import Member
+from everstep.health.policy import storage_look_seconds
+
+NOTED_SECONDS: Final = 10.0
+"""The shortest wait that the journal mentions, and the least time between two such entries."""
+
+
+class HungStorage:
+    """The response of `job` to its agents' reports about storage."""
+
+    def __init__(self, job: Job, policy: FailurePolicy) -> None:
+        self._job = job
+        self._policy = policy
+        self.held_at = -math.inf
+        """When the agents were last told that storage holds up the job."""
+        self._alone_since: dict[int, float] = {}
+        self._was_widespread = False
+        self._noted: list[int] = []
+        self._noted_at = -math.inf
+        self._began_at = 0.0
+
+    def check(self, now: float, *, is_tick: bool, may_be_training: bool = False) -> list[Effect]:
+        """Act on the reports. A command without hooks `may_be_training` whatever they say."""
+        job = self._job
+        # After a timeout, the ranks may be gone before the next tick.
+        has_timed_out = self._policy.evidence.take_timeout()
+        if not (is_tick or has_timed_out):
+            return []
+        job.storage.expire(now)
+        result = self._note(now)
+        held = job.storage.held_among(job.quiescence.awaited if job.is_announced else job.placed)
+        if job.is_announced:
+            held = self._without_banned(held)
+        if held or (not job.plans and job.storage.nodes and self._holds_start()):
+            result += self._hold(now)
+        self._time_lone_nodes({it.device.node for it in held}, now, may_be_training)
+        # gloo keeps the time itself, and so does NCCL in a command without hooks.
+        is_over = self._is_overdue(now) or (has_timed_out and not self._was_widespread)
+        if is_over and self._alone_since:
+            result += self._replace(list(self._alone_since), now)
+        return result
+
+    def _holds_start(self) -> bool:
+        storage = self._job.storage
+        starting = {device.node for device in self._job.members.missing()}
+        return storage.is_widespread and not starting.isdisjoint(storage.nodes)
+
+    def _hold(self, now: float) -> list[Effect]:
+        job = self._job
+        job.quiescence.extend(now, job.quiescence.timeout_seconds)
+        if now < self.held_at + storage_look_seconds(job.limits):
+            return []
+        self.held_at = now
+        return [Send(StorageHolds())]
+
+    def _without_banned(self, held: Sequence[Member]) -> list[Member]:
+        """Stop waiting for replaced nodes, whose ranks even SIGKILL may not end."""
+        job = self._job
+        bans = (ban for ban in self._policy.record.bans if ban.generation == max(job.plans))
+        banned = {name for ban in bans for name in ban.devices} if held else set()
+        for member in held:
+            if job.stops_at_once and str(member.device) in banned:
+                job.quiescence.excuse(member)
+        return [member for member in held if member in job.quiescence.awaited]
+
+    def _time_lone_nodes(self, holding: Collection[int], now: float, may_be_training: bool) -> None:
+        """Note since when the storage of each of a few nodes alone has held up all ranks."""
+        storage = self._job.storage
+        self._was_widespread = bool(holding) and (self._was_widespread or storage.is_widespread)
+        alone = [] if storage.is_widespread else sorted(holding)
+        moved_at = now if may_be_training else max(storage.moved_at, self._job.planned_at)
+        self._alone_since = {it: max(self._alone_since.get(it, now), moved_at) for it in alone}
+
+    def _is_overdue(self, now: float) -> bool:
+        return any(
+            now - since >= self._job.storage.nodes[node].report.timeout_seconds
+            for node, since in self._alone_since.items()
+        )
+
+    def _replace(self, nodes: Sequence[int], now: float) -> list[Effect]:
+        job = self._job
+        reason = (
+            f"the storage of {self._names(nodes)} alone has held up the training for the "
+            f"collective timeout, in a wait for {job.storage.nodes[nodes[0]].report.what}"
+        )
+        devices = tuple(sorted(it for it in job.members.devices if it.node in nodes))
+        self._policy.ban_for_storage(Error(ErrorKind.STORAGE, reason, now, devices=devices))
+        stored = self._policy.store()
+        return stored if job.stops_at_once else stored + job.announce(reason, True, now)
+
+    def _note(self, now: float) -> list[Effect]:
+        waits = self._job.storage.nodes
+        nodes = sorted(node for node, wait in waits.items() if now >= wait.since + NOTED_SECONDS)
+        if nodes == self._noted or (nodes and now < self._noted_at + NOTED_SECONDS):
+            return []
+        if not self._noted:
+            self._began_at = min(waits[node].since for node in nodes)
+        self._noted = nodes
+        self._noted_at = now
+        # Plans avoid idle nodes whose storage hangs.
+        self._job.members.reconsider()
+        if not nodes:
+            return [StorageAnswersEntry(seconds=round(now - self._began_at, 1))]
+        first = max((waits[node].report for node in nodes), key=lambda report: bool(report.held))
+        waiter = first.held[0].device if first.held else f"node{first.node}"
+        reason = f"Storage hangs on {self._names(nodes)}, where {waiter} waits for {first.what}"
+        return [StorageHangsEntry(nodes=nodes, reason=reason)]
+
+    def _names(self, nodes: Sequence[int]) -> str:
+        agents = self._job.members.agents
+
+        def name(node: int) -> str:
+            host = agents[node].host if node in agents else ""
+            return f"node{node} ({host})" if host else f"node{node}"
+
+        return ", ".join(few(nodes, name))
