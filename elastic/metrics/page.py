@@ -1,8 +1,8 @@
 """The metrics and readiness of one process: a controller, an agent, or a single-machine run.
 
-The job's metrics come from the run's files, which a thread reads as they grow. A standby controller
-reads them too, so that its counters are ready as soon as it leads. Only the leader serves them, so
-Prometheus sees one job however many controllers it has.
+The job's metrics come from the run's files, which a thread reads for each scrape. A standby
+controller reads them now and then, so that its counters are ready as soon as it leads. Only the
+leader serves them, so Prometheus sees one job however many controllers it has.
 """
 
 from __future__ import annotations
@@ -19,8 +19,11 @@ from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.series import gauge
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
 
-READ_SECONDS = 1.0
-"""The time between two reads of the run's files."""
+READ_SECONDS = 60.0
+"""The longest time between two reads of the run's files."""
+RETRY_SECONDS = 1.0
+SCRAPE_SECONDS = 0.5
+"""The time after which a scrape gets the results of an earlier read."""
 END_SECONDS = 10.0
 """The time limit of the last read, because a file system may hang."""
 STORE_SECONDS = 10.0
@@ -42,17 +45,29 @@ class JobFeed(threading.Thread):
         self.problem: str | None = None
         self._run_dir = run_dir
         self._is_over = threading.Event()
+        self._is_wanted = threading.Event()
+        self._is_fresh = threading.Event()
 
     def run(self) -> None:
-        """Read the new journal and step lines once a second, also after an error."""
+        """Read the new journal and step lines whenever they are wanted, also after an error."""
         errors = ErrorLog()
         while True:
+            self._is_wanted.clear()
             is_last = self._is_over.is_set()
             with errors.contained("Reading the run's files for the metrics"):
                 self._read()
+            self._is_fresh.set()
             if is_last:
                 return
-            self._is_over.wait(READ_SECONDS)
+            self._is_wanted.wait(RETRY_SECONDS if self.problem else READ_SECONDS)
+
+    def refresh(self) -> None:
+        """Have the new lines read. This waits briefly, unless an earlier read is still going on."""
+        is_idle = self._is_fresh.is_set()
+        self._is_fresh.clear()
+        self._is_wanted.set()
+        if is_idle and self.is_alive():
+            self._is_fresh.wait(SCRAPE_SECONDS)
 
     def _read(self) -> None:
         try:
@@ -67,6 +82,7 @@ class JobFeed(threading.Thread):
     def finish(self) -> None:
         """Read the remaining journal and step lines, and stop the thread."""
         self._is_over.set()
+        self._is_wanted.set()
         self.join(END_SECONDS)
 
 
@@ -100,6 +116,8 @@ class ProcessPage:
             leads = self._leads()
             text = "Whether this controller leads the job (1) or is on standby (0)."
             yield gauge("leader", text, leads)
+            if leads:
+                feed.refresh()
             if leads and feed.has_read and feed.problem is None:
                 yield from feed.metrics.collect(self._now())
         if self._agents:

@@ -1,0 +1,75 @@
+"""Using files on shared storage without opening them each time, or waiting for them."""
+
+import subprocess
+import sys
+from threading import Event
+from unittest.mock import Mock
+
+from everstep.elastic.run_files import polling
+from everstep.elastic.run_files.lines import LineFile, open_file
+from everstep.elastic.run_files.threads import OptionalCalls
+
+
+def test_files_are_read_after_a_change_and_when_a_cache_may_hide_one(tmp_path, monkeypatch):
+    clock = Mock(return_value=0)
+    monkeypatch.setattr(polling, "time", Mock(monotonic=clock))
+    changes = polling.Changes([tmp_path / "file"], 10)
+
+    def looks():
+        return [changes.are_likely() for _ in range(3)]
+
+    assert looks() == [True, True, False]
+    (tmp_path / "file").touch()
+    assert looks() == [True, True, False]
+    clock.return_value = 10
+    assert looks() == [True, False, False]
+
+
+def test_a_kept_file_is_reopened_only_once_it_is_deleted(tmp_path):
+    path = tmp_path / "steps.jsonl"
+    opener = Mock(wraps=open_file)
+    lines = LineFile(path, polling.KeptOpen(opener).open)
+    for line in b"1\n", b"2\n", b"3\n":
+        lines.append(line)
+    lines.cut_before(b"2\n".__le__)
+    lines.append(b"4\n")
+    assert (path.read_text(), opener.call_count) == ("1\n4\n", 1)
+    path.unlink()
+    lines.append(b"5\n")
+    assert path.read_text() == "5\n"
+
+
+def test_optional_calls_are_skipped_while_one_hangs():
+    assert OptionalCalls(60).run(abs, -1) == 1
+    calls = OptionalCalls(0.01)
+    is_back = Event()
+    later = Mock()
+    assert calls.run(is_back.wait) is None
+    assert calls.run(later) is None and not later.called
+    is_back.set()
+
+
+TROUBLED_LOOP = """
+import asyncio, logging, sys, warnings
+from everstep.elastic.launch.installed_files import avoid_installed_files
+
+async def main():
+    sys.addaudithook(lambda event, given: event == "open" and print(given[0]))
+    await asyncio.get_running_loop().getaddrinfo("127.0.0.1", 1)
+    warnings.warn("a warning", source=main)
+    try:
+        logging.mising
+    except AttributeError:
+        logging.exception("a bug")
+
+avoid_installed_files()
+asyncio.run(main())
+"""
+
+
+def test_an_event_loop_opens_no_file_for_addresses_warnings_and_tracebacks(tmp_path):
+    script = tmp_path / "loop.py"
+    script.write_text(TROUBLED_LOOP)
+    ended = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
+    assert ended.stdout == ""
+    assert "a warning" in ended.stderr and "line 10, in main" in ended.stderr
