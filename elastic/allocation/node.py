@@ -253,8 +253,7 @@ class _Node:
         Raises OtherJob if an earlier launch is still running.
         """
         work, run = self._work, self._work.run
-        ports = work.membership.node_infos[0].ports
-        start = f"{work.membership.allocation} {work.folder.path} {ports}".encode()
+        start = work.folder.start_mark(work.membership).encode()
         if work.allocation.node == work.membership.caller and not work.is_late:
             async with claimed(store, self._job, run.lease_seconds, self._notify):
                 if run.restart is not None:

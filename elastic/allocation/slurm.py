@@ -228,9 +228,12 @@ def is_running(job: str) -> bool:
     return _fields(_ask("scontrol", "show", "job", job)).get("JobState") == "RUNNING"
 
 
-def requeue(job: str) -> bool:
+def requeue(job: str, changes: Sequence[str] = ()) -> bool:
     """Requeue a job, which sends SIGTERM to its processes. Return whether Slurm agreed."""
-    return _ask("scontrol", "requeue", job) is not None
+    has_agreed = _ask("scontrol", "requeue", job) is not None
+    if has_agreed and changes:
+        _ask("scontrol", "update", f"JobId={job}", *changes)
+    return has_agreed
 
 
 def node_timeout() -> float:
@@ -264,10 +267,8 @@ def end_if_script_is_lost(
         shown = _ask("scontrol", "show", "job", job) or ""
         if "JobState=RUNNING" not in shown or "BatchFlag=0" in shown:
             return
-        if not again or not requeue(job):
+        if not again or not requeue(job, changes):
             _ask("scancel", job)
-        elif changes:
-            _ask("scontrol", "update", f"JobId={job}", *changes)
 
 
 async def follow_drains(

@@ -24,6 +24,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import file_key, folder_key, settings_key, stop_key
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.run_files.threads import in_thread
+from everstep.elastic.store.job_address import runs_at
 from everstep.elastic.store.port import AlreadyExists, Store
 
 IF_WRONG = "If the process that started first is the wrong one, end the job with `everstep stop`"
@@ -100,7 +101,8 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
         name, first = (await _first(store, key, f"{mine.name} {host}")).split(" ", 1)
         if is_first and name != mine.name:
             await in_thread(mine.remove)
-        owners.append(replace(mine, name=name))
+        address = run.address.marked(key, f"{name} {first}").line() if run.address else ""
+        owners.append(replace(mine, name=name, address=address))
         if await in_thread(owners[-1].is_missing):
             raise OtherJob(
                 f"{setting}: This process does not see the directory that job {run.job} uses on "
@@ -114,7 +116,7 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
 @asynccontextmanager
 async def owned(owners: list[Owner], notify: Notify) -> AsyncIterator[None]:
     """Keep other jobs out of the directories during the block. Raises FolderTaken."""
-    await asyncio.gather(*(in_thread(owner.claim, notify) for owner in owners))
+    await asyncio.gather(*(in_thread(owner.claim, notify, runs_at) for owner in owners))
     with ExitStack() as held:
         for owner in owners:
             held.enter_context(owner.renewed())

@@ -49,6 +49,7 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveRequested,
     Stop,
+    StorageHolds,
     WarmSpares,
     WorkerHeartbeat,
     WorkerMessage,
@@ -215,7 +216,7 @@ class Supervisor:
         match message := self._from_agent.decode(data):
             case Stop():
                 return False
-            case Quiesce() | WarmSpares():
+            case Quiesce() | WarmSpares() | StorageHolds():
                 self._decide(message)
                 return True
             case Adopt() | PlanChange():
