@@ -34,6 +34,7 @@ from benchmarks.lib.common import run_main
 from benchmarks.lib.samples import results_table, verdict
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.metrics import CACHE_SECONDS
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
@@ -250,6 +251,8 @@ def calls_per_poll(folder: Path, nodes: int, launches: int) -> int:
             os.close(open_worker_log(folder / f"node0-{gpu}.{launch}.log"))
             for node in range(1, nodes):
                 (folder / f"node{node}-{gpu}.{launch}.log").touch()
+        flush_logs()
+    list(logs.read())
     calls = []
     sys.setprofile(lambda _, event, called: calls.append(called) if event == "c_call" else None)
     try:

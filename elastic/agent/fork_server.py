@@ -27,11 +27,11 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from pathlib import Path
+from multiprocessing.reduction import recv_handle
 from typing import Any, NoReturn
 
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
-from everstep.elastic.run_files.output import open_worker_log, survive_lost_output
+from everstep.elastic.run_files.output import survive_lost_output
 
 MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 """The signals with which cluster managers ask a job to end, often sent to all of its processes."""
@@ -124,7 +124,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         os.setsid()
         if end_with(agent):
             connection.send(os.getpid())
-            output = open_worker_log(Path(connection.recv()))
+            output = recv_handle(connection)
             os.dup2(output, 1)
             os.dup2(output, 2)
             os.close(output)

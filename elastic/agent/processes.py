@@ -13,7 +13,8 @@ import select
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from signal import SIGURG
@@ -26,25 +27,27 @@ from everstep.elastic.agent.events import Event
 from everstep.elastic.agent.spawn import Child, Spawner, reap_orphans
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.linux.spool import path_of
 from everstep.elastic.protocol.messages import AgentMessage, WorkerHeartbeat, WorkerMessage
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.run_files.output import open_worker_log
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.redaction import redacted, with_redacted_errors
-from everstep.elastic.run_files.threads import OptionalCalls
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import HeartbeatLost, ProcessExited
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.policy import look_seconds
 from everstep.health.probes.base import Probe
-from everstep.health.probes.process import ProcessProbe, error_file, read_exit
+from everstep.health.probes.process import ProcessProbe, error_file, read_error, read_exit
 from everstep.health.rules import NO_RULES, Rules
 
 PRINT_STACKS, STACKS_SECONDS = SIGURG, 0.1
 """The signal on which a worker logs its stacks even if the GIL is held, and the time allowed."""
-LOG_SECONDS = 1.0
-"""The longest wait for a dead worker's log. A stalled file system must not silence the agent."""
+ERROR_FILE_SECONDS = 1.0
+"""How long the report of a worker's exit waits for its error file on shared storage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,15 +129,22 @@ class _Process:
     """A requested worker process whose exit has not been delivered yet.
 
     `child` is None until the process is forked, and `early` holds the messages sent before then.
+    It is None again once the process has exited, while `reading` reads its error file.
     """
 
     member: Member
     connection: Connection
     log: Path
+    spool: int
     readable: select.poll
     child: Child | None = None
     early: list[bytes] = field(default_factory=list)
     is_unwanted: bool = False
+    reading: asyncio.Task[str] | None = None
+
+    def close(self) -> None:
+        self.connection.close()
+        os.close(self.spool)
 
 
 class NodeProcesses:
@@ -159,7 +169,6 @@ class NodeProcesses:
         self._deliver = deliver
         self._call = call
         self._errors = ErrorLog(spec.logs)
-        self._files = OptionalCalls(LOG_SECONDS)
         self._processes: dict[Member, _Process] = {}
         # Process groups of ended workers, until nothing is left of them.
         self._left: set[int] = set()
@@ -209,11 +218,12 @@ class NodeProcesses:
             token=spec.token,
         )
         connection = self._spawner.fork()
+        spool = open_worker_log(log)
         self._liveness.started(device, member.incarnation, time.monotonic())
         # Connection.poll creates a selector on every call, which costs half as much as a message.
         readable = select.poll()
         readable.register(connection.fileno(), select.POLLIN)
-        process = self._processes[member] = _Process(member, connection, log, readable)
+        process = self._processes[member] = _Process(member, connection, log, spool, readable)
         loop = asyncio.get_running_loop()
         loop.add_reader(connection.fileno(), self._call, self._begin, process, worker)
 
@@ -251,7 +261,7 @@ class NodeProcesses:
                 loop.remove_reader(process.child.sentinel)
                 process.child.kill()
             # A process that is forked after this exits by itself.
-            process.connection.close()
+            process.close()
         for child in children:
             child.join()
         self._processes.clear()
@@ -268,10 +278,10 @@ class NodeProcesses:
         loop.remove_reader(connection.fileno())
         try:
             process.child = self._spawner.begin(
-                connection, self._spec.worker_main, process.log, worker
+                connection, self._spec.worker_main, process.spool, worker
             )
         except (EOFError, OSError):
-            connection.close()
+            process.close()
             self._liveness.ended(member.device, member.incarnation)
             del self._processes[member]
             self._deliver(events.NotForked(member))
@@ -310,12 +320,27 @@ class NodeProcesses:
         loop.remove_reader(process.connection.fileno())
         status = child.join()
         self._left.add(child.pid)
-        process.connection.close()
+        process.child = None
         step = self._liveness.last_step(*member)
         self._liveness.ended(member.device, member.incarnation)
-        del self._processes[member]
         exited = ProcessExited(*member, status, "")
         with self._errors.contained("Reading a dead worker's log"):
-            exited = self._files.run(read_exit, *member, status, process.log) or exited
-        exited = ProcessExited(**redacted(asdict(exited), self._spec.secrets))
-        self._deliver(events.WorkerEnded(member, exited, self._spec.clock.now(), step))
+            exited = read_exit(*member, status, path_of(process.spool))
+        ended_at = self._spec.clock.now()
+
+        def deliver(reading: asyncio.Task[str]) -> None:
+            if reading.cancelled() or self._processes.pop(member, None) is None:
+                return
+            process.close()
+            found = replace(exited, raised=reading.result() or exited.raised)
+            shown = ProcessExited(**redacted(asdict(found), self._spec.secrets))
+            self._deliver(events.WorkerEnded(member, shown, ended_at, step))
+
+        process.reading = loop.create_task(self._recorded_error(process.log))
+        process.reading.add_done_callback(partial(self._call, deliver))
+
+    async def _recorded_error(self, log: Path) -> str:
+        with self._errors.contained("Reading a dead worker's error file"), suppress(TimeoutError):
+            async with asyncio.timeout(ERROR_FILE_SECONDS):
+                return await in_thread(read_error, error_file(log))
+        return ""

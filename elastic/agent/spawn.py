@@ -26,12 +26,16 @@ import time
 from collections.abc import Callable
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
+from multiprocessing.reduction import send_handle
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
 from everstep.elastic.agent.events import ForkServerEnded, Notice
+from everstep.elastic.linux.spool import last_line, open_spool, path_of
+from everstep.elastic.linux.starting import KILL_SECONDS, started
 from everstep.elastic.linux.system_calls import adopt_orphans, pidfd_open
-from everstep.elastic.run_files.output import last_line, open_log
+from everstep.elastic.run_files.output import open_log
+from everstep.elastic.run_files.threads import in_thread
 from everstep.health.classify import describe_exit
 
 SHORT_LIFE_SECONDS = 60.0
@@ -44,7 +48,7 @@ ServerEvent: TypeAlias = Notice | ForkServerEnded
 
 
 class Child:
-    """A forked process that runs ``main(connection, *arguments)`` and writes its output to `log`.
+    """A forked process that runs ``main(connection, *arguments)`` and prints to `output`.
 
     `sentinel` is a file descriptor that becomes readable when the process exits. The constructor
     waits until the process exists, and raises EOFError or OSError if the fork server died before
@@ -52,14 +56,14 @@ class Child:
     """
 
     def __init__(
-        self, connection: Connection, main: Callable[..., None], log: Path, *arguments: Any
+        self, connection: Connection, main: Callable[..., None], output: int, *arguments: Any
     ) -> None:
         self.connection = connection
         self.pid: int = connection.recv()
         self.sentinel = pidfd_open(self.pid)
         # If the process has already exited, its sentinel reveals that.
         with contextlib.suppress(OSError):
-            connection.send(str(log))
+            send_handle(connection, output, self.pid)
             connection.send((main, arguments))
 
     def kill(self) -> None:
@@ -91,8 +95,8 @@ def reap_orphans(group: int) -> bool:
 class ForkServer:
     """A fork server that imports the `preload` modules and writes its output to `log`.
 
-    The server dies with the thread that created it, which must be the main thread. The constructor
-    raises OSError if the server cannot be started.
+    The server dies with the thread that created it. The constructor raises OSError if the server
+    cannot be started.
     """
 
     def __init__(self, preload: tuple[str, ...], log: Path) -> None:
@@ -140,7 +144,8 @@ class ForkServer:
 
         The first call also waits for the fork server to import its preloaded modules.
         """
-        return Child(self.fork(), main, log, *arguments)
+        with os.fdopen(open_log(log), "wb") as output:
+            return Child(self.fork(), main, output.fileno(), *arguments)
 
     def kill(self) -> None:
         """Kill the fork server if it is still running."""
@@ -189,14 +194,14 @@ class Spawner:
         return self._server.fork()
 
     def begin(
-        self, connection: Connection, main: Callable[..., None], log: Path, *arguments: Any
+        self, connection: Connection, main: Callable[..., None], output: int, *arguments: Any
     ) -> Child:
         """Run `main` in a process that the fork server has just forked.
 
         `connection` is the connection to that process, as returned by `fork`. It must already be
         readable.
         """
-        return Child(connection, main, log, *arguments)
+        return Child(connection, main, output, *arguments)
 
     def replace_server(self) -> None:
         """Kill an unresponsive fork server, so that a new one is started."""
@@ -217,10 +222,22 @@ class Spawner:
 
     async def _serve(self) -> str:
         """Run one fork server until it exits, and return a description of how it exited."""
-        try:
-            self._server = server = ForkServer(self._preload, self._log)
-        except Exception as error:
-            return f"the fork server could not be started: {error}"
+        with contextlib.ExitStack() as held:
+            try:
+                output = open_spool(self._log)
+                held.callback(os.close, output)
+                self._server = await started(self._start_server, output)
+            except Exception as error:
+                return f"the fork server could not be started: {error}"
+            status = await self._until_exit(self._server)
+            # A server that was killed by a signal has not logged a reason.
+            reason = f": {last_line(path_of(output))}" if status > 0 else ""
+            return describe_exit(status) + reason
+
+    def _start_server(self, output: int) -> ForkServer:
+        return ForkServer(self._preload, path_of(output))
+
+    async def _until_exit(self, server: ForkServer) -> int:
         server.control.setblocking(False)
         loop = asyncio.get_running_loop()
         try:
@@ -234,7 +251,14 @@ class Spawner:
             pass
         finally:
             self._is_ready = False
-            status = server.close()
-        # A server that was killed by a signal has not logged a reason.
-        reason = f": {last_line(self._log)}" if status > 0 else ""
-        return describe_exit(status) + reason
+            status = await _closed(server)
+        return status
+
+
+async def _closed(server: ForkServer) -> int:
+    """Close a server, but do not wait for one in a file system's call that SIGKILL cannot end."""
+    try:
+        return await asyncio.wait_for(in_thread(server.close), KILL_SECONDS)
+    except (TimeoutError, RuntimeError):
+        server.kill()
+        return -signal.SIGKILL

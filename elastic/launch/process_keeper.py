@@ -18,7 +18,6 @@ import logging
 import os
 import signal
 import subprocess
-import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -26,16 +25,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from everstep.elastic.leader.last_resort import LastResort
-from everstep.elastic.run_files.output import last_line, open_log
-from everstep.elastic.run_files.threads import in_thread
+from everstep.elastic.linux.spool import last_line, open_spool, path_of
+from everstep.elastic.linux.starting import KILL_SECONDS, started, until_exit
 
 UNCAUGHT = 1
 """Python's exit code after an uncaught exception."""
 REFUSED = 2
 """The exit code of a process that cannot join the job."""
 RESTART_SECONDS = 1.0
-KILL_SECONDS = 5.0
-"""The longest wait for a killed process, which a file system may hold."""
 
 _log = logging.getLogger(__name__)
 
@@ -76,6 +73,8 @@ class ProcessKeeper:
         self._log = logs / f"{spec.name}.log"
         self._environment = environment
         self._process: subprocess.Popen[bytes] | None = None
+        self._early_signals: list[signal.Signals] | None = None
+        """While the process is being started, the signals that it is yet to get."""
         self._may_start = asyncio.Event()
         self._may_start.set()
         self._is_on = asyncio.Event()
@@ -93,7 +92,7 @@ class ProcessKeeper:
             if self._restarts_ended:
                 return
             try:
-                status = await self._run_once()
+                status, last_words = await self._run_once()
             except OSError as error:
                 if await self._may_retry(REFUSED, f"it could not be started: {error}"):
                     continue
@@ -104,17 +103,15 @@ class ProcessKeeper:
             if status in (UNCAUGHT, REFUSED) and self._last_resort is not None:
                 if await self._last_resort.is_over():
                     return
-                if await self._may_retry(status, last_line(self._log)):
+                if await self._may_retry(status, last_words):
                     continue
             leave_codes = self.spec.leave_codes
             self.has_left = status in leave_codes
             if status == REFUSED or (status > 0 and leave_codes and not self.has_left):
-                raise ProcessRefused(f"{self.spec.name}: {last_line(self._log)}")
+                raise ProcessRefused(f"{self.spec.name}: {last_words}")
             if status >= 0:
                 return
             name = signal.Signals(-status).name
-            with suppress(OSError), self._log.open("a") as log:
-                log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}.\n")
             if self._last_resort is not None and not self._restarts_ended:
                 await self._last_resort.after_error(f"it was killed by {name}")
             await asyncio.sleep(RESTART_SECONDS)
@@ -134,7 +131,8 @@ class ProcessKeeper:
     @property
     def is_up(self) -> bool:
         """Whether the process is alive, even if SIGSTOP has stopped it."""
-        return self._process is not None and self._process.returncode is None
+        is_starting = self._early_signals is not None
+        return is_starting or (self._process is not None and self._process.returncode is None)
 
     def switch(self, on: bool) -> None:
         """Turn the supervised process on or off.
@@ -162,25 +160,33 @@ class ProcessKeeper:
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal to the process if it is alive."""
-        if self._process is not None and self.is_up:
+        if self._early_signals is not None:
+            self._early_signals.append(number)
+        elif self._process is not None and self.is_up:
             with suppress(ProcessLookupError):
                 os.kill(self._process.pid, number)
 
-    async def _run_once(self) -> int:
-        is_canceled = threading.Event()
-        running = in_thread(self._start_and_wait, is_canceled)
-        try:
-            return await asyncio.shield(running)
-        finally:
-            is_canceled.set()
-            if self.is_up:
-                self.send(signal.SIGKILL)
-                await asyncio.wait([running], timeout=KILL_SECONDS)
+    async def _run_once(self) -> tuple[int, str]:
+        """Run the process, and return its exit code or negated signal, and its last line."""
+        with os.fdopen(open_spool(self._log), "w") as log:
+            process = await self._start(log.fileno())
+            try:
+                await until_exit(process.pid)
+            finally:
+                if process.poll() is None:
+                    os.kill(process.pid, signal.SIGKILL)
+                    with suppress(TimeoutError):
+                        await asyncio.wait_for(until_exit(process.pid), KILL_SECONDS)
+                        process.wait()
+            status = process.wait()
+            if status < 0 and not self._is_leaving:
+                name = signal.Signals(-status).name
+                log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}.\n")
+            return status, last_line(path_of(log.fileno()))
 
-    def _start_and_wait(self, is_canceled: threading.Event) -> int:
-        """Run the process, whose start may wait for storage. It dies if this thread ends."""
-        with os.fdopen(open_log(self._log), "ab") as output:
-            self._process = subprocess.Popen(
+    async def _start(self, spool: int) -> subprocess.Popen[bytes]:
+        def spawn(output: int) -> subprocess.Popen[bytes]:
+            return subprocess.Popen(
                 self.spec.command,
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
@@ -188,8 +194,12 @@ class ProcessKeeper:
                 stderr=output,
                 start_new_session=True,
             )
-        if is_canceled.is_set():
-            self.send(signal.SIGKILL)
-        elif not self._is_on.is_set():
-            self.switch(False)
-        return self._process.wait()
+
+        early = self._early_signals = []
+        try:
+            self._process = await started(spawn, spool)
+        finally:
+            self._early_signals = None
+        for number in early:
+            self.send(number)
+        return self._process

@@ -14,9 +14,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TypeVar
 
-from everstep.elastic.run_files.output import PATIENCE_SECONDS, log_error
+from everstep.elastic.run_files.output import log_error
 from everstep.elastic.run_files.redaction import redacted
-from everstep.elastic.run_files.threads import Threads
 
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
 QUIET_SECONDS = 600.0
@@ -62,14 +61,7 @@ class ErrorLog:
             return None
         if self._logs is None:
             return one_line(error)
-        try:
-            writing = Threads().submit(log_error, error, self._logs)
-            return str(writing.result(PATIENCE_SECONDS))
-        except TimeoutError:
-            return one_line(error)
-        except RuntimeError:
-            # The process can start no thread, which may be the very error.
-            return log_error(error, self._logs)
+        return log_error(error, self._logs)
 
     def contained(self, side_job: str) -> _Contained:
         """Return a context manager that logs an exception in its block, instead of raising it."""

@@ -19,6 +19,8 @@ from uuid import uuid4
 
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.linux.file_systems import raising_only_outages
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.run_files import ownership
 from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
 
@@ -69,11 +71,12 @@ def held(path: Path) -> Iterator[None]:
     """Lock the directory for this launcher until the block ends, and create it if needed.
 
     Raises RunDirTaken if another live launcher has the lock. If files cannot be locked or written
-    there, the block runs without a lock.
+    there, the block runs without a lock. Raises OSError if an outage prevents its creation.
     """
     lock, was_there = None, path.exists()
-    with suppress(OSError):
+    with raising_only_outages():
         path.mkdir(parents=True, exist_ok=True)
+    with suppress(OSError):
         ownership.check_replaceable(path, [LOCK], ownership.LOCK_FILE)
         lock = _lock(path)
     try:
@@ -162,6 +165,7 @@ def release(path: Path, *, had_logs: bool) -> None:
     """
     if (path / JOURNAL).exists():
         return
+    flush_logs()
     ownership.remove(path, ownership.RUN, kept_folders=["logs"])
     if not had_logs:
         ownership.remove(path, ownership.SHARED_LOGS)

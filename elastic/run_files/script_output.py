@@ -1,7 +1,8 @@
 """Forwarding of the ranks' output on Megatron's loop to the job's output, as torchrun does.
 
 Ranks write to their workers' logs, and a thread reads those logs. Only that thread waits for a slow
-terminal, and nothing is lost meanwhile. The logs have every line, but the output omits:
+terminal or for the storage, and it opens only files that have grown. The logs have every line, but
+the output omits:
 
 - a line that another rank has just printed too,
 - a Python warning that was shown before, because each standby process repeats the import warnings,
@@ -11,10 +12,8 @@ terminal, and nothing is lost meanwhile. The logs have every line, but the outpu
 
 from __future__ import annotations
 
-import os
 import queue
 import re
-import select
 import threading
 import time
 from collections import Counter
@@ -24,6 +23,8 @@ from pathlib import Path
 
 import msgspec
 
+from everstep.elastic.linux.log_copier import DROPPED, write_all
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.run_files.output import worker_list
 from everstep.elastic.run_files.tail import Tail
 
@@ -82,6 +83,8 @@ class Repeats:
             self._in_arguments.discard(log)
             # A rank may have been killed in the middle of a line.
             return mark[1] or None
+        if line.startswith(DROPPED):
+            self._doing[log] = TRAINS  # A marker may be among the dropped lines.
         doing, message = self._doing.get(log, STARTS), _PREFIX.sub("", line)
         if doing == LEAVES or self._is_old_warning(log, message):
             return None
@@ -144,14 +147,17 @@ class WorkerLogs:
 
     def __init__(self, folder: Path, nodes: Collection[int]) -> None:
         self._folder = folder
-        self._lists = [Tail.from_end(worker_list(folder, f"node{node}"), _Listed) for node in nodes]
+        lists = [worker_list(folder, f"node{node}") for node in nodes]
+        self._lists = {path: Tail.from_end(path, _Listed) for path in lists}
         self._offsets: dict[Path, int] = {}
+        self._read_to: dict[Path, int] = {}
+        """Beyond a log's offset if it ends in an unfinished line."""
         self._repeats = Repeats()
 
     def read(self, *, is_last: bool = False) -> Iterator[str]:
         """Yield the new lines to show, in chunks. With `is_last`, include unterminated lines."""
-        for workers in self._lists:
-            for log in workers.read():
+        for listed, workers in self._lists.items():
+            for log in workers.read() if _size(listed) != workers.offset else ():
                 path = self._folder / log.name
                 self._offsets[path] = self._offsets.pop(path, log.offset)
         finished = self._finished()
@@ -167,10 +173,12 @@ class WorkerLogs:
                     yield text
         for path in finished:
             del self._offsets[path]
+            self._read_to.pop(path, None)
 
     def _next_part(self, path: Path, is_last: bool) -> bytes:
         try:
-            if (size := path.stat().st_size) == self._offsets[path]:
+            size = path.stat().st_size
+            if size == self._offsets[path] or (size == self._read_to.get(path) and not is_last):
                 return b""
             if size < self._offsets[path]:
                 self._offsets[path] = 0  # The log was truncated.
@@ -179,6 +187,7 @@ class WorkerLogs:
                 part = file.read(PART_BYTES)
         except OSError:
             return b""
+        self._read_to[path] = self._offsets[path] + len(part)
         whole = part.rfind(b"\n") + 1
         if whole or not (is_last or len(part) == PART_BYTES):
             part = part[:whole]
@@ -192,9 +201,15 @@ class WorkerLogs:
         return [path for paths in by_gpu.values() for path in paths[:-LOGS_PER_GPU]]
 
 
+def _size(path: Path) -> int:
+    with suppress(OSError):
+        return path.stat().st_size
+    return 0
+
+
 @contextmanager
 def passed_on(
-    logs: WorkerLogs, write: Callable[[str], object], patience: float | None = None
+    logs: WorkerLogs, write: Callable[[str], object], patience: float
 ) -> Iterator[Callable[[str], None]]:
     """Run a thread that passes the workers' new log lines to `write` during a `with` block.
 
@@ -218,11 +233,12 @@ def passed_on(
     try:
         yield said.put
     finally:
+        is_flushed = flush_logs()
         is_over.set()
         before = None
         while thread.is_alive() and before != writes[0]:
             before = writes[0]
-            thread.join(patience)
+            thread.join(patience if is_flushed else POLL_SECONDS)
 
 
 def write_lines(descriptor: int, text: str) -> None:
@@ -232,9 +248,4 @@ def write_lines(descriptor: int, text: str) -> None:
     """
     with suppress(OSError):
         for line in text.encode(errors="replace").splitlines(keepends=True):
-            rest = memoryview(line)
-            while rest:
-                try:
-                    rest = rest[os.write(descriptor, rest) :]
-                except BlockingIOError:
-                    select.select([], [descriptor], [])
+            write_all(descriptor, line)

@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import Any, Self
 
 from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.linux.file_systems import outage_in
+from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.etcd_access import EtcdAccess, read_access
 from everstep.elastic.store.etcd_api import COMPARE_CREATE, RANGE, TXN, Fields, Method, under
-from everstep.elastic.store.etcd_client import EtcdCalls
+from everstep.elastic.store.etcd_client import LONGEST_PAUSE_SECONDS, EtcdCalls
 from everstep.elastic.store.etcd_lease import EtcdLease, grant_lease
 from everstep.elastic.store.etcd_watch import EtcdWatch
 from everstep.elastic.store.port import (
@@ -177,12 +179,12 @@ async def open_etcd(
     Yields the store, its endpoints, and the private etcd or None. A private etcd listens on `host`
     and logs to `log`. Raises the same errors as `elastic.store.open.open_store`.
     """
-    private = None if config.endpoints else PrivateEtcd(log, host=host)
+    private = None if config.endpoints else await in_thread(PrivateEtcd, log, None, host)
     try:
         if private is not None:
             await private.start()
             config = config.model_copy(update={"endpoints": (private.endpoint,)})
-        store = await EtcdStore.connect(read_access(config), config.prefix)
+        store = await EtcdStore.connect(await _read_access(config), config.prefix)
         try:
             yield store, config.endpoints, private
         finally:
@@ -190,6 +192,17 @@ async def open_etcd(
     finally:
         if private is not None:
             await private.stop()
+
+
+async def _read_access(config: StoreConfig) -> EtcdAccess:
+    try:
+        return await in_thread(read_access, config)
+    except ValueError as error:
+        if not outage_in(error):
+            raise
+        # Callers try again at once, since a failed connection has taken its time.
+        await asyncio.sleep(LONGEST_PAUSE_SECONDS)
+        raise StoreUnavailable(str(error)) from error
 
 
 def _put(name: str, value: bytes, lease_id: int) -> Fields:

@@ -9,12 +9,14 @@ gRPC's defaults do not suit a control plane, so three of them are changed:
 - Responses may have any size, because a prefix holds megabytes in a large cluster.
 
 Certificates are rotated while a job runs for months, but a gRPC channel keeps the certificates that
-it was created with. So a client that stops getting responses calls `renewed` and reconnects.
+it was created with. So a client that stops getting responses rereads them and reconnects.
 """
 
 from __future__ import annotations
 
 import os
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from pathlib import Path
@@ -24,6 +26,7 @@ import grpc.aio
 
 from everstep.elastic.config.limits import LimitExceeded, read_limited
 from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.run_files.threads import Threads
 
 CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
     ("grpc.lb_policy_name", "round_robin"),
@@ -110,6 +113,24 @@ class EtcdAccess:
         if self.authority is None:
             return None
         return grpc.ssl_channel_credentials(self.authority, self.key, self.certificate)
+
+
+class Rereading:
+    """Rereads one client's certificates in a thread, since they may be on storage that hangs."""
+
+    def __init__(self) -> None:
+        self._reading: Future[EtcdAccess | None] | None = None
+
+    def renewed(self, access: EtcdAccess) -> EtcdAccess | None:
+        """Return the new certificates that an earlier call has found, or look for some."""
+        if access.authority is None or (self._reading is not None and not self._reading.done()):
+            return None
+        found = self._reading.result() if self._reading is not None else None
+        self._reading = None
+        if found is None:
+            with suppress(RuntimeError):  # No thread can be started now.
+                self._reading = Threads().submit(access.renewed)
+        return found
 
 
 def read_access(config: StoreConfig) -> EtcdAccess:

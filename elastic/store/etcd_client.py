@@ -26,7 +26,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from everstep.elastic.store.etcd_access import EtcdAccess
+from everstep.elastic.store.etcd_access import EtcdAccess, Rereading
 from everstep.elastic.store.etcd_api import AUTHENTICATE, WATCH, Fields, Method
 from everstep.elastic.store.port import LeaseLost, StoreForbidden, StoreRefused
 
@@ -108,6 +108,7 @@ class EtcdCalls:
         self.closed = False
         self._channels: list[grpc.aio.Channel] = []
         self._streams: set[grpc.aio.Call] = set()
+        self._rereading = Rereading()
         self._connect(access)
 
     async def close(self) -> None:
@@ -152,7 +153,7 @@ class EtcdCalls:
                             self.token = None
                     case _Verdict.WAIT:
                         self.outage.failed(_reason_to_wait(error))
-                        if (access := self._access.renewed()) is not None:
+                        if (access := self._rereading.renewed(self._access)) is not None:
                             logger.warning("Reconnecting to %s with new certificates.", access)
                             self._connect(access)
                         await asyncio.sleep(pause * random.uniform(0.5, 1.0))

@@ -22,7 +22,7 @@ from contextlib import suppress
 
 import grpc
 
-from everstep.elastic.store.etcd_access import EtcdAccess
+from everstep.elastic.store.etcd_access import EtcdAccess, Rereading
 from everstep.elastic.store.etcd_api import (
     AUTHENTICATE,
     LEASE_GRANT,
@@ -140,6 +140,7 @@ class _Renewal:
         self.lasts_until = asked_at + seconds
         self._outage = outage
         self._on_lost = on_lost
+        self._rereading = Rereading()
         self._connect(access)
         self._stopped = threading.Event()
         # The thread is a daemon, so that an unrevoked lease does not keep the process alive.
@@ -167,7 +168,7 @@ class _Renewal:
                     self._token = None
                 elif not self._stopped.is_set():
                     self._outage.failed(f"a lease could not be renewed: {_reason(error)}")
-                    if (access := self._access.renewed()) is not None:
+                    if (access := self._rereading.renewed(self._access)) is not None:
                         self._channel.close()
                         self._connect(access)
                 pause = RETRY_SECONDS

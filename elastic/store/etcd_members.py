@@ -6,6 +6,7 @@ certificate. Only the job's user can read its private key.
 
 from __future__ import annotations
 
+import re
 import shutil
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from pathlib import Path
 from everstep.elastic.config.store import StoreConfig
 
 SERVER_NAME = "everstep"
+_PEM = re.compile(r"-----BEGIN [A-Z ]*?(KEY|CERTIFICATE)-----[^-]+-----END [A-Z ]+-----")
 
 
 def endpoint(host: str, port: int) -> str:
@@ -74,12 +76,16 @@ class EtcdMembers:
         self.key.unlink(missing_ok=True)
         self.key.touch(0o600)
         command = "openssl req -x509 -newkey rsa:2048 -nodes -days 3650 -config /dev/stdin"
-        files = "-keyout", self.key, "-out", self.certificate
+        # openssl would ignore a failed write, and leave an empty file.
+        files = "-keyout", "/dev/stdout"
         made = subprocess.run(
             [*command.split(), *files], input=settings, capture_output=True, text=True, check=False
         )
         if made.returncode:
             raise OSError(f"openssl could not create a certificate for etcd: {made.stderr.strip()}")
+        blocks = {found[1]: f"{found[0]}\n" for found in _PEM.finditer(made.stdout)}
+        self.key.write_text(blocks["KEY"])
+        self.certificate.write_text(blocks["CERTIFICATE"])
 
     def access(self) -> StoreConfig:
         """Return the store settings with which clients connect to the etcd cluster."""
@@ -91,13 +97,16 @@ class EtcdMembers:
             server_name=SERVER_NAME,
         )
 
-    def options(self, own: int) -> dict[str, object]:
-        """Return etcd's command-line options for member `own`, except for its own URLs."""
+    def options(self, own: int, certificate: Path, key: Path) -> dict[str, object]:
+        """Return etcd's command-line options for member `own`, except for its own URLs.
+
+        `certificate` and `key` are its local copies of those files.
+        """
         peers = (f"m{n}=https://{endpoint(at, port)}" for n, (at, _, port) in self.places.items())
         tls = {
-            "cert-file": self.certificate,
-            "key-file": self.key,
-            "trusted-ca-file": self.certificate,
+            "cert-file": certificate,
+            "key-file": key,
+            "trusted-ca-file": certificate,
             "client-cert-auth": "true",
         }
         for_peers = {f"peer-{name}": value for name, value in tls.items()}

@@ -8,6 +8,9 @@ systemd's notification protocol, so another process on its port is not mistaken 
 Its data is in a temporary directory of the node, and is never synced, because a node that has
 rebooted does not run the same etcd again. /dev/shm would not do, as systemd empties it at a logout.
 
+etcd touches no shared storage, where one stalled warning would freeze it. It logs to a spool, finds
+its certificate in memory, and runs from a copy of its binary unless that is on a local disk.
+
 The data must be removed even if the launcher is killed. The launcher holds a lock on the data
 directory, and etcd inherits that lock. A directory without a lock is stale, and the next start
 removes it.
@@ -26,12 +29,17 @@ import subprocess
 import tempfile
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
 import psutil
 
-from everstep.elastic.linux.system_calls import as_child, pidfd_open
+from everstep.elastic.checkpoint.retries import retried
+from everstep.elastic.linux.file_systems import outage_in
+from everstep.elastic.linux.spool import last_lines, open_spool, path_of
+from everstep.elastic.linux.starting import started, until_exit
+from everstep.elastic.linux.system_calls import as_child, memfd_create
 from everstep.elastic.store.etcd_members import EtcdMembers, endpoint
 from everstep.elastic.store.port import StoreUnavailable
 from everstep.health.classify import describe_exit
@@ -41,11 +49,11 @@ SHARED_MEMORY = Path("/dev/shm")
 LOCAL_FILE_SYSTEMS = ("btrfs", "ext3", "ext4", "overlay", "tmpfs", "xfs", "zfs")
 NAME = "everstep-etcd-"
 START_SECONDS = 20.0
+OUTAGE_SECONDS = 600.0
 STOP_SECONDS = 5.0
 LARGEST_REQUEST_BYTES = 64 * 2**20
 KEPT_REVISIONS = 100_000
 LOG_TAIL_LINES = 5
-LOG_TAIL_BYTES = 65_536
 WATCH_SECONDS = 0.25
 
 
@@ -81,7 +89,8 @@ class PrivateEtcd:
     """One etcd process and its data directory, which is under `parent` or temporary.
 
     The process listens on the local address `host` and logs to `log`. For a member of a cluster,
-    `among` gives the cluster and the member's number, which determine the address instead.
+    `among` gives the cluster and the member's number, which determine the address instead. Only
+    the constructor may wait for shared storage.
     """
 
     def __init__(
@@ -91,9 +100,14 @@ class PrivateEtcd:
         host: str = LOOPBACK,
         among: tuple[EtcdMembers, int] | None = None,
     ) -> None:
-        self._binary = find_etcd()
+        binary = find_etcd()
+        # etcd reads these again for every connection.
+        secrets = (among[0].certificate, among[0].key) if among else ()
+        self._secrets = [_in_memory(path) for path in secrets]
         self._log = log
         self._data, self._lock = _claim_data(parent or _temporary_directory() or log.parent)
+        self._binary = _local_copy(binary, self._data)
+        self._spool = open_spool(log)
         self._among = among
         if among is None:
             self._host, (self._client_port, self._peer_port) = host, _free_ports(2, host)
@@ -116,20 +130,18 @@ class PrivateEtcd:
     async def start(self) -> None:
         """Start etcd on its data directory, and wait until it is ready.
 
-        Call this from a thread that outlives etcd, such as the main thread. The kernel kills etcd
-        when the thread that started it exits.
-
         Raises:
             EtcdFailed: etcd exited, or was not ready within START_SECONDS.
         """
         assert self._process is None or self._process.poll() is not None, "etcd is already running"
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
             notices.bind("")  # The kernel chooses an abstract name, which begins with a zero byte.
-            self._process = self._spawn("@" + notices.getsockname()[1:].decode())
+            spawn = partial(self._spawn, "@" + notices.getsockname()[1:].decode())
+            self._process = await started(spawn, self._spool)
             try:
                 # A cluster member is not ready until the other members have started.
                 async with asyncio.timeout(None if self._among else START_SECONDS):
-                    await _first_of(notices.fileno(), self._process.pid)
+                    await until_exit(self._process.pid, notices.fileno())
             except TimeoutError:
                 self.kill()
         if self._process.poll() is not None:
@@ -199,7 +211,8 @@ class PrivateEtcd:
             except subprocess.TimeoutExpired:
                 self.kill()
         shutil.rmtree(self._data, ignore_errors=True)
-        os.close(self._lock)
+        for descriptor in self._lock, self._spool, *self._secrets:
+            os.close(descriptor)
 
     def _command(self) -> list[str]:
         scheme = "https" if self._among else "http"
@@ -212,8 +225,9 @@ class PrivateEtcd:
             "heartbeat-interval": "20",
             "election-timeout": "200",
         }
+        secrets = map(path_of, self._secrets)
         options = {
-            **(self._among[0].options(self._among[1]) if self._among else alone),
+            **(self._among[0].options(self._among[1], *secrets) if self._among else alone),
             "data-dir": str(self._data / "data"),
             "unsafe-no-fsync": "true",
             "listen-client-urls": client,
@@ -227,63 +241,66 @@ class PrivateEtcd:
         }
         return [str(self._binary), *(f"--{name}={value}" for name, value in options.items())]
 
-    def _spawn(self, notices: str) -> subprocess.Popen[bytes]:
+    def _spawn(self, notices: str, output: int) -> subprocess.Popen[bytes]:
         # etcd also reads options from ETCD_* variables, which are meant for another etcd.
         environment = {k: v for k, v in os.environ.items() if not k.startswith("ETCD_")}
         environment["NO_PROXY"] = "*"
-        self._log.parent.mkdir(parents=True, exist_ok=True)
-        with self._log.open("ab") as log:
-            return subprocess.Popen(
-                as_child(*self._command()),
-                env={**environment, "NOTIFY_SOCKET": notices},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                pass_fds=(self._lock,),
-                process_group=0,  # The terminal's Ctrl-C is for the launcher.
-            )
+        return subprocess.Popen(
+            as_child(*self._command()),
+            env={**environment, "NOTIFY_SOCKET": notices, "TMPDIR": str(self._data), "PWD": "/"},
+            cwd="/",
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            pass_fds=(self._lock, *self._secrets),
+            process_group=0,  # The terminal's Ctrl-C is for the launcher.
+        )
 
     def _log_tail(self) -> str:
-        with self._log.open("rb") as log:
-            # Every launch of the run appends to this file.
-            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
-            lines = log.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
-        if tail := " | ".join(lines):
+        if tail := " | ".join(last_lines(path_of(self._spool))[-LOG_TAIL_LINES:]):
             return f"Its log ends with: {tail}"
         return f"It wrote nothing to {self._log}."
 
 
-async def _first_of(notices: int, pid: int) -> None:
-    """Wait until the socket `notices` is readable or the process has exited."""
-    loop, happened = asyncio.get_running_loop(), asyncio.Event()
-    end = pidfd_open(pid)
-    try:
-        for descriptor in (notices, end):
-            loop.add_reader(descriptor, happened.set)
-        await happened.wait()
-    finally:
-        for descriptor in (notices, end):
-            loop.remove_reader(descriptor)
-        os.close(end)
+def _in_memory(path: Path) -> int:
+    """Return a descriptor of a copy of a file, which no cleaner of /tmp can delete."""
+    content = retried(
+        path.read_bytes, f"Reading {path}", OUTAGE_SECONDS, lambda error: bool(outage_in(error))
+    )
+    copy = memfd_create(path.name)
+    os.write(copy, content)
+    return copy
+
+
+def _local_copy(binary: Path, data: Path) -> Path:
+    """Return the binary to run. The kernel reads a program's pages only when they are needed."""
+    binary = binary.absolute()
+    if _is_local(binary.resolve()) or os.statvfs(data).f_flag & os.ST_NOEXEC:
+        return binary
+    with binary.open("rb") as file:
+        is_script = file.read(2) == b"#!"
+    # A script may look for the real etcd beside itself.
+    return binary if is_script else Path(shutil.copy(binary, data))
+
+
+def _is_local(path: Path) -> bool:
+    mounts = {Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)}
+    kinds = (mounts[folder] for folder in (path, *path.parents) if folder in mounts)
+    return next(kinds, "") in LOCAL_FILE_SYSTEMS
 
 
 def _temporary_directory() -> Path | None:
     """Return a writable one, preferably local, since many sites put TMPDIR on shared storage."""
-    mounts = {Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)}
-
-    def is_local(path: Path) -> bool:
-        kinds = (mounts[folder] for folder in (path, *path.parents) if folder in mounts)
-        return next(kinds, "") in LOCAL_FILE_SYSTEMS
-
     names = (os.environ.get("TMPDIR"), "/tmp", "/var/tmp")
     paths = (Path(name).resolve() for name in names if name and os.access(name, os.W_OK))
     usable = (path for path in paths if not path.is_relative_to(SHARED_MEMORY))
-    return max(usable, key=is_local, default=None)
+    return max(usable, key=_is_local, default=None)
 
 
 def _claim_data(parent: Path) -> tuple[Path, int]:
     """Create and lock a data directory under `parent`. Remove old ones that no process has
     locked."""
+    parent = parent.absolute()
     # On shared storage, the locks of other hosts may be invisible.
     prefix = f"{NAME}{socket.gethostname()}@"
     for old in parent.glob(f"{prefix}*"):

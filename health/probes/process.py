@@ -44,7 +44,7 @@ class ProcessProbe:
 def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> ProcessExited:
     """Return the signal for a process that ended with `status`, with details from its `log`.
 
-    The log may be missing. The worker's error file may be next to it (see `error_file`).
+    The log may be missing. An exception in the worker's `error_file` takes precedence over it.
     """
     lines: list[str] = []
     # The log may be gone, or never have been there.
@@ -58,7 +58,7 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
         if line.startswith("Current thread"):
             telling = lines[number : number + LOG_LINES]
     said = tuple(filter(None, map(gist, telling)))
-    raised = read_error(error_file(log)) or (_uncaught(lines) if status == -signal.SIGABRT else "")
+    raised = _uncaught(lines) if status == -signal.SIGABRT else ""
     return ProcessExited(device, incarnation, status, last_words, raised, said)
 
 

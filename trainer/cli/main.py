@@ -19,6 +19,7 @@ import typer
 
 import everstep
 from everstep.elastic.linux.any_user import provide_user_and_home
+from everstep.elastic.linux.spool import spool_own_output
 from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.cli import hosts
 from everstep.trainer.cli.checkpoint import app as checkpoint
@@ -62,6 +63,8 @@ app = typer.Typer(
 )
 CONFIGS = Path(everstep.__file__).with_name("configs")
 """The directory of the job files that come with everstep."""
+JOB_COMMANDS = ("agent", "controller", "megatron", "run", "script")
+"""The commands that keep a job alive. All others may wait for the reader of their output."""
 MUCH_BYTES = 100_000_000
 """The size of a run's files from which reading takes seconds, so the command prints a notice."""
 
@@ -362,6 +365,8 @@ def main() -> None:
             words[0] = "agent"
         elif Path(words[0]).suffix or Path(words[0]).is_file():
             words.insert(0, "agent")
+    if words and words[0] in JOB_COMMANDS:
+        spool_own_output()
     app(words)
 
 

@@ -3,6 +3,7 @@ ranks' logs."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -20,7 +21,7 @@ from everstep.health.formatting import step_name
 from everstep.trainer.config.run import RunConfig
 
 PATIENCE_SECONDS = 10.0
-"""The time for which a node waits for a blocked output stream after its job has ended."""
+"""The time for which a node waits for a blocked terminal or log after its job has ended."""
 
 
 @contextmanager
@@ -46,7 +47,7 @@ def shown_job(
         ExitStack() as held,
     ):
         if config.on_megatron_loop:
-            held.enter_context(passed_on(WorkerLogs(logs, nodes), write))
+            held.enter_context(passed_on(WorkerLogs(logs, nodes), write, PATIENCE_SECONDS))
         yield listener
 
 
@@ -82,7 +83,7 @@ def notifier(
     """Return the function to use instead of `notify` while `shown_job` shows the job."""
     if not config.on_megatron_loop:
         return notify
-    # The ranks' lines may fill the output's pipe, and the agent must not wait for that.
+    # The ranks' lines may fill a terminal, and the agent must not wait for that.
     return lambda sentence: listener(LauncherNotice(says=sentence))
 
 
@@ -92,12 +93,12 @@ def shown_node(
 ) -> Iterator[Callable[[str], None]]:
     """Forward the output of the ranks on `node` to the file descriptor `output`.
 
-    Yields a function to use instead of `notify` within the block. The ranks' lines may fill the
-    output's pipe, and the agent must not block on it.
+    Yields a function to use instead of `notify` within the block. The ranks' lines may fill a
+    terminal, which has no spool, and the agent must not block on it.
     """
     if not config.on_megatron_loop:
         yield notify
         return
     write = partial(write_lines, output)
     with passed_on(WorkerLogs(logs, (node,)), write, PATIENCE_SECONDS) as say:
-        yield say
+        yield say if os.isatty(output) else notify

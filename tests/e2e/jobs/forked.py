@@ -25,6 +25,7 @@ from unittest.mock import patch
 from everstep.elastic.agent import fork_server, spawn
 from everstep.elastic.allocation import torchrun
 from everstep.elastic.allocation.torchrun import CommandLine, parse_command_line
+from everstep.elastic.linux.spool import finish_logs
 from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
 from everstep.trainer.emulator.environment import GPUS
@@ -196,7 +197,7 @@ def start(arguments: list[str], log: Path) -> int:
         with contextlib.suppress(ProcessLookupError, ChildProcessError):
             os.kill(server, signal.SIGKILL)
             os.waitpid(server, 0)
-        sys.stdout.flush()
+        finish_logs()
         os._exit(status)
 
 

@@ -6,12 +6,16 @@ import json
 import os
 import resource
 import signal
+import sys
 from pathlib import Path
 
 import pytest
 import yaml
 
 from tests.e2e.jobs.launcher import ONE_PIECE, SMALL_JOB, Launch, launch, wait_for_file
+
+WITHOUT_SPOOL = sys.executable, "-c", "from everstep.trainer.cli.main import app; app()"
+"""Unlike a full disk, a limit on the size of files would also stop the launcher's spool."""
 
 
 @pytest.fixture
@@ -42,7 +46,7 @@ def test_files_are_whole_when_there_is_room_again(
     store: str, tmp_path: Path, arguments: list[str]
 ) -> None:
     target, moved = tmp_path / "run", tmp_path / "moved"
-    with launch([*arguments, "--set", f"store.kind={store}"]) as started:
+    with launch([*arguments, "--set", f"store.kind={store}"], WITHOUT_SPOOL) as started:
         started.wait_for_line("Generation 1 is running")
         limit_files(started, 2000)
         started.wait_for_line("cannot be written")
@@ -65,7 +69,7 @@ def test_files_are_whole_when_there_is_room_again(
 
 @pytest.mark.chaos
 def test_a_run_that_ends_without_its_files_says_so(tmp_path: Path, arguments: list[str]) -> None:
-    with launch(arguments) as started:
+    with launch(arguments, WITHOUT_SPOOL) as started:
         wait_for_file(tmp_path / "run" / "journal.jsonl")
         limit_files(started, 0)
         started.wait_for_line("step ")

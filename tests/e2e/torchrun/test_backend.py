@@ -21,7 +21,8 @@ def test_rounds_over_tls_with_a_spare_and_an_agent_that_fails(tmp_path):
     tls = EtcdMembers({0: ("127.0.0.1", port, 1)}, tmp_path / "etcd.pem")
     tls.make_certificate()
     files = {"ca": tls.certificate, "cert": tls.certificate, "key": tls.key}
-    options = [f"--{n}={v}" for n, v in tls.options(0).items() if n[0] in "ckt"]
+    given = tls.options(0, tls.certificate, tls.key)
+    options = [f"--{n}={v}" for n, v in given.items() if n[0] in "ckt"]
     options += [f"--{n}-client-urls=https://127.0.0.1:{port}" for n in ("listen", "advertise")]
     with etcd_members(tmp_path, 1, *options), ThreadPoolExecutor(4) as threads:
         x, y, a, spare, unused = (

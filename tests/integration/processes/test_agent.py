@@ -25,6 +25,7 @@ from everstep.elastic.agent.processes import NodeSpec, WorkerSpec
 from everstep.elastic.agent.spawn import ServerEvent
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault, FaultInjection, SlotTarget
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.protocol.keys import agent_key, decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -613,6 +614,7 @@ def test_a_side_job_that_raises_runs_again_and_kills_no_worker(tmp_path, monkeyp
         assert worker.exitcode is None
 
     assert with_node(tmp_path, story, heartbeat_seconds=0.05) is Departure.JOB_OVER
+    assert flush_logs()
     assert "Traceback" in (tmp_path / "errors.log").read_text()
 
 
@@ -629,4 +631,5 @@ def test_an_agent_that_raises_registers_again_but_not_forever(tmp_path, monkeypa
 
     with pytest.raises(KeyError, match="a bug"):
         with_node(tmp_path, story, restarts=1)
+    assert flush_logs()
     assert lives == [2] and "a bug" in (tmp_path / "errors.log").read_text()

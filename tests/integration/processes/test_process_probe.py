@@ -16,7 +16,13 @@ from everstep.health.classify import Stopped
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.probes.base import Probe
-from everstep.health.probes.process import ProcessProbe, error_file, is_stopped, read_exit
+from everstep.health.probes.process import (
+    ProcessProbe,
+    error_file,
+    is_stopped,
+    read_error,
+    read_exit,
+)
 
 
 @pytest.fixture
@@ -114,4 +120,4 @@ def test_what_a_worker_raised_is_read_from_its_error_file(
 ) -> None:
     log = tmp_path / "node0-1.1.log"
     error_file(log).write_text(record)
-    assert read_exit(DEVICE, 1, 1, log).raised == raised
+    assert read_error(error_file(log)) == raised

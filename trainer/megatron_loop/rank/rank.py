@@ -37,7 +37,6 @@ from everstep.elastic.protocol.messages import (
     SnapshotRequested,
 )
 from everstep.elastic.protocol.messages.requests import StoppedBy
-from everstep.elastic.run_files.output import survive_stalled_output
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Assigned, Received
 from everstep.health.error_causes import ErrorCause
@@ -446,7 +445,6 @@ def _forward_signals(message: Received) -> None:
 
 def _set_up_process() -> None:
     python_exit.follow()
-    survive_stalled_output()
     # The job's output follows the log, and a rank may be killed at any time.
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
     outlive_managers_signals()

@@ -38,7 +38,7 @@ class Cause(Enum):
 
 
 def end_of_output() -> int:
-    """Return the present size of the worker's log, to which its ranks write."""
+    """Return the present size of the worker's spool, to which its ranks write."""
     return os.fstat(STDERR).st_size
 
 

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from everstep.elastic.linux.spool import name_of
 from everstep.elastic.run_files.output import STDOUT
 from everstep.health.formatting import duration
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
@@ -94,5 +95,6 @@ def _logged_since(start: int) -> str:
             text = file.read(min(size, MOST_PRINTED_BYTES)).decode(errors="replace").rstrip()
     except OSError:
         return ""
+    text = text.lstrip("\0")  # A spool keeps only the end of a long output.
     cut = size - MOST_PRINTED_BYTES
-    return f"{text}\n({cut} more bytes are in {log.readlink()})" if cut > 0 else text
+    return f"{text}\n({cut} more bytes are in {name_of(STDOUT)})" if cut > 0 else text

@@ -7,7 +7,9 @@ import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.run_files.output import open_worker_log
 from everstep.elastic.run_files.script_output import (
     PART_BYTES,
@@ -37,6 +39,7 @@ def shown(repeats: Repeats, log: str, *lines: str, now: float = 0.0) -> list[str
 
 def started(log: Path) -> Path:
     os.close(open_worker_log(log))
+    assert flush_logs()
     return log
 
 
@@ -106,14 +109,19 @@ def test_a_nodes_last_line_arrives_before_the_block_ends(tmp_path: Path) -> None
     config: Any = SimpleNamespace(on_megatron_loop=True)
     with (
         (tmp_path / "output").open("wb") as output,
-        shown_node(config, tmp_path, 0, output.fileno(), print) as say,
+        shown_node(config, tmp_path, 0, output.fileno(), print),
+        os.fdopen(open_worker_log(tmp_path / "node0-0.1.log"), "w") as worker,
     ):
-        append(started(tmp_path / "node0-0.1.log"), "the last line\n")
-        say("the agent's")
-    assert sorted((tmp_path / "output").read_text().splitlines()) == [
-        "the agent's",
-        "the last line",
-    ]
+        worker.write("the last line\n")
+    assert (tmp_path / "output").read_text() == "the last line\n"
+
+
+def test_a_quiet_node_opens_no_file(tmp_path: Path) -> None:
+    logs = WorkerLogs(tmp_path, (0, 1))
+    append(started(tmp_path / "node0-0.1.log"), "a line\nand a progress bar")
+    assert "".join(logs.read()) == "a line\n"
+    with patch.object(Path, "open", side_effect=AssertionError):
+        assert not list(logs.read())
 
 
 def test_a_blocked_output_holds_up_neither_the_agent_nor_its_end(tmp_path: Path) -> None:

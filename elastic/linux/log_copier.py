@@ -1,0 +1,255 @@
+"""The process that copies spools to their logs (`elastic.linux.spool`).
+
+Each spool has a thread, so one data server that hangs holds up only its own files. The main thread
+touches no log. It receives spools on its standard input, frees their memory, and returns the number
+of each one that is finished. A spool's file position says how much has been copied, both to the
+parent and to the next copier.
+
+This file runs as a script, and imports only the standard library, to start in milliseconds.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import json
+import mmap
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+POLL_SECONDS = 0.05
+PART_BYTES = 256 << 10
+KEPT_BYTES = 2 << 20
+"""How much of the copied output stays in a spool, for those who look for the cause of a failure."""
+STALL_SECONDS = 5.0
+MOST_STALLED_BYTES = 32 << 20
+"""The most output that waits for a log whose present write has taken `STALL_SECONDS`."""
+MOST_BYTES = 512 << 20
+"""The most output that waits for a log that is only slower than its writers."""
+KNOWN_BYTES = 256
+MESSAGE_BYTES = 1 << 16
+FINISH = b"finish"
+"""The message that ends all spools, even those that a process still has open."""
+DROPPED = "everstep: WARNING: Dropped"
+PUNCH_HOLE = 0x03
+"""The mode of fallocate that frees a part of a file, and keeps its size."""
+
+
+def open_to_append(path: Path) -> int:
+    """Open a log, and create its directory if needed. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
+
+
+def write_all(descriptor: int, data: bytes) -> None:
+    """Write all of `data`, even if another process has made the stream non-blocking."""
+    rest = memoryview(data)
+    while rest:
+        try:
+            rest = rest[os.write(descriptor, rest) :]
+        except BlockingIOError:
+            select.select([], [descriptor], [])
+
+
+class _Stream:
+    """A standard stream that the parent was started with, which other processes may share."""
+
+    def __init__(self, parked: int) -> None:
+        with socket.socket(fileno=parked) as holder:
+            # The message stays in the socket, for the next copier.
+            rights = holder.recvmsg(1, socket.CMSG_LEN(4), socket.MSG_PEEK)[1]
+        self._descriptor = int.from_bytes(rights[0][2], sys.byteorder)
+
+    def write(self, data: bytes) -> None:
+        # A pipe keeps each short line in one piece.
+        for line in data.splitlines(keepends=True):
+            write_all(self._descriptor, line)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            os.close(self._descriptor)
+
+
+class _File:
+    """A log, which is opened again after an error, and named once in the list `listed_in`."""
+
+    def __init__(self, path: Path, listed_in: str) -> None:
+        self._path = path
+        self._listed_in = listed_in
+        self._descriptor: int | None = None
+
+    def write(self, data: bytes) -> None:
+        try:
+            if self._descriptor is None:
+                self._descriptor = open_to_append(self._path)
+            if self._listed_in:
+                self._add_to_list(os.fstat(self._descriptor).st_size)
+            write_all(self._descriptor, data)
+        except OSError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            with suppress(OSError):
+                os.close(self._descriptor)
+        self._descriptor = None
+
+    def _add_to_list(self, size: int) -> None:
+        with suppress(OSError):
+            with open(open_to_append(Path(self._listed_in)), "w") as listed:
+                listed.write(json.dumps({"name": self._path.name, "offset": size}) + "\n")
+            self._listed_in = ""
+
+
+class _Copy:
+    """The copying of one spool, which begins once `after` is set."""
+
+    def __init__(self, spool: int, log: _File | _Stream, after: threading.Event | None) -> None:
+        self.has_begun = threading.Event()
+        self._spool = spool
+        self._log = log
+        self._after = after
+        self._thread: threading.Thread | None = None
+        self._has_work = threading.Event()
+        self._has_ended = False
+        self._writing_since: float | None = time.monotonic()
+        self._lock = threading.Lock()
+        self._position = os.lseek(spool, 0, os.SEEK_CUR)
+        self._last_read = b""
+        self._freed = 0
+        self._dropped = 0
+        with suppress(OSError):  # An earlier copier may have dropped output.
+            self._skip_to(os.lseek(spool, self._position, os.SEEK_DATA))
+
+    def look(self, *, must_end: bool) -> bool:
+        """Free memory, and wake the thread if it has work. Return whether the copy is finished."""
+        if self._thread is None:
+            with suppress(RuntimeError):  # The node may be at its limit of processes.
+                thread = threading.Thread(target=self._run, daemon=True)
+                thread.start()
+                self._thread = thread
+        elif not self._thread.is_alive():
+            os.close(self._spool)
+            return True
+        self._has_ended = must_end or not has_writers(self._spool)
+        since = self._writing_since
+        is_stalled = since is not None and time.monotonic() - since > STALL_SECONDS
+        with self._lock:
+            size = os.fstat(self._spool).st_size
+            self._skip_to(size - (MOST_STALLED_BYTES if is_stalled else MOST_BYTES))
+            self._free_up_to(min(self._position, size) - KEPT_BYTES)
+            if self._has_ended or size != self._position:
+                self._has_work.set()
+        return False
+
+    def _skip_to(self, position: int) -> None:
+        if position > self._position:
+            self._dropped += position - self._position
+            self._position = position
+            self._last_read = b""
+
+    def _free_up_to(self, position: int) -> None:
+        end = position - position % mmap.PAGESIZE
+        if end > self._freed:
+            fallocate = ctypes.CDLL(None).fallocate
+            fallocate(self._spool, PUNCH_HOLE, ctypes.c_int64(0), ctypes.c_int64(end))
+            self._freed = end
+
+    def _run(self) -> None:
+        if self._after is not None:
+            self._after.wait()
+        self._write(self._next_part())
+        self.has_begun.set()
+        is_last = False
+        while not is_last:
+            self._has_work.wait()
+            self._has_work.clear()
+            is_last = self._has_ended
+            while part := self._next_part():
+                self._write(part)
+        if self._dropped:
+            self._write(b"")
+        self._log.close()
+
+    def _next_part(self) -> bytes:
+        with self._lock:
+            known = len(self._last_read)
+            is_same = os.pread(self._spool, known, self._position - known) == self._last_read
+            if not is_same or os.fstat(self._spool).st_size < self._position:
+                # A shell's `> /dev/stderr` empties the spool.
+                self._position = self._freed = 0
+                self._last_read = b""
+            part = os.pread(self._spool, PART_BYTES, self._position)
+            if len(part) == PART_BYTES:
+                part = part[: part.rfind(b"\n") + 1] or part
+            self._position += len(part)
+            self._last_read = (self._last_read + part[-KNOWN_BYTES:])[-KNOWN_BYTES:]
+            return part
+
+    def _write(self, part: bytes) -> None:
+        with self._lock:
+            position = self._position
+            dropped = self._dropped
+            self._dropped = 0
+        note = f"\n{DROPPED} {dropped} bytes of output here, which could not be written in time.\n"
+        self._writing_since = time.monotonic()
+        try:
+            self._log.write(note.encode() + part if dropped else part)
+        except OSError:
+            with self._lock:
+                self._dropped += dropped + len(part)
+        self._writing_since = None
+        os.lseek(self._spool, position, os.SEEK_SET)
+
+
+def has_writers(spool: int) -> bool:
+    """Return whether any process still has the spool's writing descriptor, which holds a lock."""
+    try:
+        fcntl.flock(spool, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
+
+
+def main() -> None:
+    """Copy spools until the parent is gone and all of them are finished."""
+    for name in "SIGHUP", "SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2":
+        signal.signal(getattr(signal, name), signal.SIG_IGN)
+    parent = socket.socket(fileno=0)
+    copies: dict[int, _Copy] = {}
+    # The logs of one GPU are listed in order, and so are the entries of errors.log.
+    newest: dict[str, threading.Event] = {}
+    listening = [parent]
+    must_end = False
+    while listening or copies:
+        if select.select(listening, [], [], POLL_SECONDS if copies else None)[0]:
+            try:
+                message, descriptors, _, _ = socket.recv_fds(parent, MESSAGE_BYTES, 2)
+            except ConnectionResetError:
+                continue  # The dead parent's last messages follow this error.
+            if message in (b"", FINISH):
+                listening = []
+                must_end = message == FINISH
+            else:
+                number, path, listed_in = json.loads(message)
+                log = _File(Path(path), listed_in) if path else _Stream(descriptors[1])
+                series = Path(path).name.partition(".")[0] or str(number)
+                copies[number] = _Copy(descriptors[0], log, newest.get(series))
+                newest[series] = copies[number].has_begun
+        for number, copy in list(copies.items()):
+            if copy.look(must_end=must_end):
+                del copies[number]
+                with suppress(OSError):
+                    parent.send(b"%d" % number)
+
+
+if __name__ == "__main__":
+    main()

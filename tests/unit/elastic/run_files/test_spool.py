@@ -1,0 +1,104 @@
+"""Output reaches its log, and its writer never waits. An unread FIFO is a log that hangs."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import psutil
+import pytest
+
+from everstep.elastic.linux import log_copier
+from everstep.elastic.linux.spool import flush_logs, last_line, open_spool, path_of
+from everstep.elastic.run_files.output import log_error
+from tests.e2e.torchrun.jobs import until
+
+PROLOGUE = """
+import os, sys
+from everstep.elastic.linux import spool
+spool.spool_own_output()
+"""
+NUMBERS = "for number in range(5000): print(f'{number:1000}', flush=True)\n"
+MEBIBYTE = b"x" * (2**20 - 1) + b"\n"
+
+
+@contextmanager
+def spooled(code, **streams):
+    streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, **streams}
+    with subprocess.Popen([sys.executable, "-c", PROLOGUE + code], **streams) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_a_burst_is_copied_whole_and_its_memory_is_freed(tmp_path):
+    log = tmp_path / "new" / "burst.log"
+    with os.fdopen(open_spool(log), "wb", buffering=0) as spool:
+        written = spool.write(MEBIBYTE * 100)
+        assert flush_logs()
+        until(lambda: os.fstat(spool.fileno()).st_blocks * 512 <= 3 * log_copier.KEPT_BYTES)
+    assert log.read_bytes() == MEBIBYTE * 100
+    assert written > log_copier.MOST_STALLED_BYTES
+    log.unlink()
+
+
+def test_a_stalled_log_keeps_its_end_counts_what_it_drops_and_holds_up_no_other(tmp_path):
+    log = tmp_path / "stalled.log"
+    os.mkfifo(log)
+    with os.fdopen(open_spool(log), "wb", buffering=0) as spool:
+        written = spool.write(MEBIBYTE * 60 + b"the cause\n")
+        log_error(KeyError("a bug"), tmp_path)
+        until(lambda: last_line(tmp_path / "errors.log") == "KeyError: 'a bug'")
+        until(lambda: os.fstat(spool.fileno()).st_blocks * 512 < 40 << 20)
+        assert last_line(path_of(spool.fileno())) == "the cause"
+    before, dropped, after = re.split(rb"\neverstep: .* (\d+) bytes .*\n", log.read_bytes())
+    assert len(before) + int(dropped) + len(after) == written
+    assert after.endswith(b"the cause\n")
+
+
+def test_a_log_that_could_not_be_opened_is_tried_again(tmp_path):
+    log = tmp_path / "blocked.log"
+    log.mkdir()
+    with os.fdopen(open_spool(log), "wb", buffering=0) as spool:
+        spool.write(b"lost\n")
+        assert flush_logs()
+        log.rmdir()
+        spool.write(b"kept\n")
+    assert flush_logs()
+    assert re.fullmatch(r"\n.*Dropped 5 bytes.*\nkept\n", log.read_text())
+
+
+def test_a_shell_may_redirect_to_dev_stderr(tmp_path):
+    lines = "a first line", "short", "a line that is longer than both"
+    with os.fdopen(open_spool(tmp_path / "shell.log"), "wb") as spool:
+        for line in lines:
+            subprocess.run(f"echo {line} > /dev/stderr", shell=True, stderr=spool, check=True)
+            until(lambda line=line: last_line(tmp_path / "shell.log") == line)
+    assert (tmp_path / "shell.log").read_text().splitlines() == [*lines]
+
+
+@pytest.mark.parametrize("end", ["spool.PATIENCE_SECONDS = 0.1", "os.kill(os.getpid(), 9)"])
+def test_a_process_ends_while_nobody_reads_and_loses_no_line(end):
+    with spooled(f"print(-1, flush=True); spool.flush_logs()\n{NUMBERS}{end}") as process:
+        process.wait(60)
+        assert [*map(int, process.stdout)] == [*range(-1, 5000)]
+
+
+def test_both_streams_are_complete_and_in_order_at_the_exit(tmp_path):
+    code = "os.write(2, b'1 '); os.write(1, b'2 '); os.fork() or sys.exit(); os.wait(); exit('3')"
+    with (tmp_path / "out").open("w") as out, spooled(code, stdout=out, stderr=out) as process:
+        assert process.wait(60) == 1
+    assert (tmp_path / "out").read_text() == "1 2 3\n"
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_output_continues_after_a_signal_to_the_copier(number):
+    code = "print(1, flush=True); spool.flush_logs(); os.write(2, b'\\n'); input(); print(2)"
+    with spooled(code, stderr=subprocess.PIPE) as process:
+        process.stderr.readline()
+        (copier,) = psutil.Process(process.pid).children()
+        copier.send_signal(number)
+        assert process.communicate(b"\n", 60)[0] == b"1\n2\n"
