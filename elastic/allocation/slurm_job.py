@@ -10,7 +10,7 @@ import logging
 import math
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
@@ -25,6 +25,7 @@ from everstep.elastic.allocation.time_limit import END_TIME, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.linux.file_systems import outage_in
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.run_files.bad_nodes import find_file, read_bad_nodes
@@ -138,12 +139,12 @@ class SlurmJob:
             record = msgspec.json.decode(self._path.read_bytes(), type=RequeueRecord)
         return record.in_allocation(self._id, self._nodes, self._clock.now())
 
-    def _store(self, record: RequeueRecord) -> bool:
+    def _store(self, record: RequeueRecord, *, excuses_outage: bool = False) -> bool:
         try:
             replace_file(self._path, msgspec.json.encode(record, order="deterministic"))
         except OSError as error:
             _log.warning("Cannot write %s: %s.", self._path, error.strerror)
-            return False
+            return excuses_outage and outage_in(error) is not None
         return True
 
     def note_broken(self, hosts: set[str]) -> None:
@@ -260,7 +261,19 @@ class SlurmJob:
                 changes.append(f"ExcNodeList={','.join(sorted(excluded))}")
             # After a preemption, nobody makes the changes.
             record = replace(record, excluded=avoided | (record.excluded & partition.excluded))
-        return changes if self._store(record) or has_progressed else None
+        is_counted = self._store(record, excuses_outage=was_unlucky)
+        return changes if is_counted or has_progressed else None
+
+    def count_unlucky_start(self) -> bool:
+        """Return whether a start that has waited in vain for its storage gets another one."""
+        record = requeues.after_allocation(self.record(), has_progressed=False, may_do_better=True)
+        if record is not None:
+            self._store(record)
+        return record is not None
+
+    def requeue_now(self, changes: Sequence[str]) -> bool:
+        """Requeue the job in the batch script's place, and return whether Slurm has agreed."""
+        return slurm.is_running(self._id) and slurm.requeue(self._id, changes)
 
     def requeue_before_timeout(self) -> None:
         """Requeue a job that is still saving at its limit, which would otherwise be its end."""

@@ -63,9 +63,7 @@ class JobAddress(msgspec.Struct, frozen=True):
         """
         try:
             return asyncio.run(self._ask())
-        except (TimeoutError, StoreUnavailable, StoreRefused):
-            return None
-        except ValueError as error:
+        except (ValueError, TimeoutError, StoreUnavailable, StoreRefused) as error:
             if outage := outage_in(error):
                 raise outage from None
             return None

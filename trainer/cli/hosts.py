@@ -78,11 +78,10 @@ def controller(
     When the job ends, the exit code is that of `everstep run`. A controller that is stopped earlier
     exits with 0.
     """
-    from everstep.trainer.launch.job_file import JobFile
-    from everstep.trainer.launch.roles import run_controller
+    from everstep.trainer.launch.roles import read_job_file, run_controller
 
     with refusing(ValueError, RuntimeError, OSError):
-        file = JobFile.read(config, with_new_stage(overrides, new_stage))
+        file = read_job_file(config, with_new_stage(overrides, new_stage))
         finish = run_controller(file, faults, run_dir, name, typer.echo, lingers=linger, joins=join)
     if finish is not None:
         typer.echo(outcome_line(finish.outcome, finish.reason))
@@ -161,8 +160,7 @@ def agent(
     import socket
 
     from everstep.trainer.launch.agent_exit import agent_exit, report_refusal
-    from everstep.trainer.launch.job_file import JobFile
-    from everstep.trainer.launch.roles import node_number, run_agent
+    from everstep.trainer.launch.roles import node_number, read_job_file, run_agent
 
     run_dir = run_dir or Path("runs", config.stem)
     overrides = with_new_stage(overrides, new_stage)
@@ -170,6 +168,7 @@ def agent(
         refuse("--node: The nodes of an allocation already have numbers. Remove this option.")
     if node is None:
         from everstep.trainer.launch.allocation_node import run_node
+        from everstep.trainer.launch.early_settings import given_settings
         from everstep.trainer.launch.read_job import read_job
         from everstep.trainer.launch.written_job import Use
 
@@ -183,9 +182,11 @@ def agent(
         allocation = replace(allocation, host=host or allocation.host)
         use = Use(trains=True, run_dir=run_dir)
         read = partial(read_job, config, overrides, faults, allocation, use)
-        raise typer.Exit(run_node(allocation, read, run_dir))
+        raise typer.Exit(
+            run_node(allocation, read, run_dir, partial(given_settings, overrides, config))
+        )
     with refusing(ValueError, RuntimeError, OSError):
-        file = JobFile.read(config, overrides)
+        file = read_job_file(config, overrides)
         number = node_number(node, os.environ, socket.gethostname())
     try:
         ended = run_agent(

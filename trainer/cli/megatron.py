@@ -131,6 +131,7 @@ def megatron(
 
     The exit codes are those of `everstep run`.
     """
+    from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.preflight import count_accelerators
     from everstep.trainer.launch.script_command import Launch
 
@@ -156,7 +157,7 @@ def megatron(
     if not launch.is_dry_run and (
         allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators())
     ):
-        with refusing(ValueError):
+        with refusing(ValueError), StartWatch([], 0.0).watching():
             run_dir = launch.run_dir_of_nodes(prefers_save=not is_allocated)
         launch = replace(launch, nodes=nnodes or allocation.nodes)
         raise typer.Exit(_run_node(launch, allocation, run_dir))
@@ -166,6 +167,7 @@ def megatron(
 def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
     """Run one node of a multi-node job, and return the exit code."""
     from everstep.trainer.launch.allocation_node import run_node
+    from everstep.trainer.launch.early_settings import given_settings
     from everstep.trainer.launch.script_job_file import job_notes, job_to_run
 
     launch = replace(
@@ -180,15 +182,15 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
         print(job_notes(job, launch), end="", flush=True)
         return job_to_run(job, launch, allocation)
 
-    return run_node(allocation, read_job, run_dir)
+    return run_node(allocation, read_job, run_dir, lambda: given_settings(launch.overrides))
 
 
 def _run_here(launch: Launch) -> None:
     from everstep.trainer.launch.script_job_file import job_file, job_notes, job_to_run
 
     with refusing(ValueError):
-        with _hinting_at_order(launch.arguments):
-            job = launch.job()
+        with refusing(OSError), _hinting_at_order(launch.arguments):
+            job = launch.job() if launch.is_dry_run else launch.job_despite_outage()
         if launch.is_dry_run:
             typer.echo(job_file(job, launch), nl=False)
             if not sys.stdout.isatty():

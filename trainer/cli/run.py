@@ -14,6 +14,7 @@ from everstep.trainer.cli.options import (
     Overrides,
     load_job,
     refuse,
+    refusing,
     run_dir_or_new,
     with_new_stage,
 )
@@ -92,6 +93,7 @@ def run_and_exit(
 
     With `follows_save`, the run moves to SAVE/run if the ranks find another --save.
     """
+    from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.config.facts import relaunched, with_earlier_correction
     from everstep.trainer.config.file import ConfigError
     from everstep.trainer.launch.earlier_facts import settings_that_hold
@@ -102,13 +104,17 @@ def run_and_exit(
     from everstep.trainer.launch.resume import own_run_dir
     from everstep.trainer.launch.script_job_file import with_arguments
 
-    run_dir = run_dir and own_run_dir(loaded, run_dir)
+    watch = StartWatch([run_dir or Path()], loaded.checkpoint.timeout_seconds)
+    with refusing(OSError):
+        run_dir = watch.read(lambda: run_dir and own_run_dir(loaded, run_dir))
     existing = Existing.REFUSE if new else Existing.RESUME
     if follows_save:
         note_default_run_dir(loaded)
     try:
         with run_dir_or_new(run_dir, loaded.job) as target:
-            loaded = with_earlier_correction(loaded, settings_that_hold(target))
+            with refusing(OSError):
+                earlier = watch.read(lambda: settings_that_hold(target))
+            loaded = with_earlier_correction(loaded, earlier)
             ended = run_job(loaded, injected, target, loaded.job, existing=existing)
         while ended.relaunch is not None:
             typer.echo(outcome_line(ended.outcome, ended.reason))

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +45,9 @@ from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
+from everstep.elastic.linux.file_systems import has_hard_links, outage_in
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import start_key
@@ -61,6 +63,7 @@ from everstep.health.node_signals import NodeState
 from everstep.trainer.config.facts import relaunched, with_earlier_correction, with_facts_of
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.earlier_facts import settings_that_hold
+from everstep.trainer.launch.early_settings import read_with_code
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.job_code import join_allocation
 from everstep.trainer.launch.loop import Prepared
@@ -75,6 +78,10 @@ MAX_FRUITLESS = 3
 """The number of launches in a row that may lose their etcd without having trained."""
 
 ReadJob = Callable[[], tuple[RunConfig, tuple[Fault, ...]]]
+
+
+class NoHardLinks(OSError):
+    """The run directory is on a file system on which the nodes cannot meet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +114,17 @@ class Rendezvous:
     """One node's side of the meetings in `run_dir`. Its methods raise OSError."""
 
     def __init__(
-        self, allocation: Allocation, read_job: ReadJob, run_dir: Path, slurm: SlurmJob | None
+        self,
+        allocation: Allocation,
+        read_job: ReadJob,
+        run_dir: Path,
+        slurm: SlurmJob | None,
+        watch: StartWatch,
     ) -> None:
         self._allocation = allocation
-        self._read_job = read_job
+        # A later launch must have the same settings and code, whatever has been edited since.
+        self._read_job = cache(partial(read_with_code, watch, read_job))
+        self._watch = watch
         self._run_dir = run_dir
         self._slurm = slurm
         self._asked_at = math.inf
@@ -125,16 +139,7 @@ class Rendezvous:
     def meet(self, folder: StartFolder | None = None) -> Meeting:
         """Start a launch with the other nodes, or join the one that is running."""
         allocation = self._allocation
-        folder = folder or current_start(self._run_dir, allocation)
-        if self._job is None and folder.read_or_raise(NodeMembership) is not None:
-            # Reading the job may run the user's script.
-            join_allocation(self._run_dir)
-        if running := _running_settings(folder):
-            self._corrected = partial(with_facts_of, settings=running)
-        elif self._job is None:
-            self._corrected = partial(
-                with_earlier_correction, earlier=settings_that_hold(self._run_dir)
-            )
+        folder = self._watch.read(partial(self._find_launch, folder))
         self._check(is_server=allocation.node < SERVERS)
         if end := self._already_done():
             membership = NodeMembership(allocation.name, 0, (self._info,), end)
@@ -143,10 +148,27 @@ class Rendezvous:
         seconds = (config.health if config else HealthConfig()).spawn_timeout_seconds
         seconds = self._within_limit((config and config.cluster.start_timeout_seconds) or seconds)
         call = partial(self._decide, folder, f"in {self._run_dir} within {seconds:g} s")
-        membership = folder.read(NodeMembership) or folder.attend(
-            allocation, self._info, seconds, call, self._rest_is_down
-        )
+        # Each try offers the same ports, since the others may have decided with an earlier card.
+        attend = partial(folder.attend, allocation, self._info, seconds, call, self._rest_is_down)
+        membership = self._watch.outlast(lambda: folder.read(NodeMembership) or attend())
         return self._meeting(folder, membership)
+
+    def _find_launch(self, folder: StartFolder | None) -> StartFolder:
+        """Return the launch to join or to begin, and adopt the code and the facts that it has."""
+        folder = folder or current_start(self._run_dir, self._allocation)
+        if folder.read_or_raise(NodeMembership) is None:
+            if not has_hard_links(folder.path.parent):
+                raise NoHardLinks
+        elif self._job is None:
+            # Reading the job may run the user's script.
+            join_allocation(self._run_dir)
+        if running := _running_settings(folder):
+            self._corrected = partial(with_facts_of, settings=running)
+        elif self._job is None:
+            self._corrected = partial(
+                with_earlier_correction, earlier=settings_that_hold(self._run_dir)
+            )
+        return folder
 
     def _decide(self, folder: StartFolder, where: str, infos: Sequence[NodeInfo]) -> NodeMembership:
         """Decide which nodes at the rendezvous form the job."""
@@ -179,6 +201,11 @@ class Rendezvous:
             # A refused job fails for good, although Slurm or Kubernetes can replace these nodes.
             end = End(NODES_LOST, end.says, end.again)
         broken = {node.name for node in missing if not node.is_unreachable}
+        if missing and self._watch.outage:
+            # The others may still have the outage that this node had, or may have given up on it.
+            broken.clear()
+            if end is not None and not any(info.problem for info in infos):
+                end = End(NODES_LOST, f"{end.says} The storage had an outage at this start.")
         broken |= {info.name for info in infos if info.problem}
         if self._slurm is not None and broken and not (end and end.is_final):
             self._slurm.note_broken(broken)
@@ -356,6 +383,8 @@ class Rendezvous:
                 raise ValueError(allocation.problem)
             config, faults = self._read_job()
             config = self._corrected(config)
+            self._watch.seconds = config.checkpoint.timeout_seconds
+            self._watch.also_needs(config.checkpoint.location)
             endpoints = config.store.endpoints
             peer = endpoints[0].rpartition(":")[0] if endpoints else _resolvable(allocation.peer)
             # The peer may be the node that was lost, whose name need not resolve any more.
@@ -363,10 +392,9 @@ class Rendezvous:
             host = known or own_address(config.cluster.network, peer)
             # A wrong name is reported here, once for all nodes.
             snapshot_hosts(host, config.cluster.network, config.cluster.snapshot_network)
-            role = Role(
-                range(node, node + 1), host, is_server, reads_run=_may_be_done(self._run_dir)
-            )
-            self._job = prepare(config, faults, self._run_dir, role)
+            reads_run = self._watch.read(partial(_may_be_done, self._run_dir))
+            role = Role(range(node, node + 1), host, is_server, reads_run=reads_run)
+            self._job = self._watch.read(partial(prepare, config, faults, self._run_dir, role))
             if not endpoints:
                 find_etcd()
                 check_programs()
@@ -381,6 +409,9 @@ class Rendezvous:
                 settings=xxh3_64_hexdigest(self._job.run.payload.encode()),
             )
         except (ValueError, OSError) as error:
+            if outage := outage_in(error):
+                # That is no reason to refuse the job, or to blame this node.
+                raise outage from None
             self._info = replace(info, problem=str(error))
             self._job = None
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import yaml
 from msgspec.structs import replace
@@ -29,17 +31,20 @@ from everstep.elastic.allocation.node_membership import (
 )
 from everstep.elastic.allocation.node_numbers import NodeNumbers
 from everstep.elastic.allocation.slurm import end_if_script_is_lost
-from everstep.elastic.allocation.slurm_job import END_FILE, Outcome, SlurmJob
+from everstep.elastic.allocation.slurm_job import Outcome, SlurmJob
 from everstep.elastic.checkpoint.retries import retried
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal, stop_signals
+from everstep.elastic.launch.start_watch import StartWatch
+from everstep.elastic.linux.file_systems import has_hard_links, outage_in, raising_only_outages
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import LaunchedNodes
 from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.run_files.brief_journal import read_brief_journal
+from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
 from everstep.elastic.run_files.own_errors import ErrorLog
@@ -49,16 +54,20 @@ from everstep.elastic.store.job_address import PASSWORD
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd
+from everstep.trainer.launch.allocation_exit import end_of_outage, tell_batch_script
 from everstep.trainer.launch.allocation_meeting import (
     Meeting,
+    NoHardLinks,
     ReadJob,
     Rendezvous,
     etcd_members,
     job_file,
 )
+from everstep.trainer.launch.early_settings import export_password, retry_seconds
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.prepare import all_settings
 from everstep.trainer.launch.roles import KUBE_NODE
 from everstep.trainer.views.job_output import notifier, shown_job, shown_node
@@ -75,23 +84,32 @@ class _Signaled(BaseException):
     """Raised in a node that is told to stop between two launches."""
 
 
-def run_node(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
-    """Run this node until the job ends or the node leaves it, and return the exit code."""
+def run_node(
+    allocation: Allocation,
+    read_job: ReadJob,
+    run_dir: Path,
+    read_given: Callable[[], Mapping[str, Any]] = dict,
+) -> int:
+    """Run this node until the job ends or the node leaves it, and return the exit code.
+
+    `read_given` returns the user's settings, as far as they are known without reading the job.
+    """
     outlive_terminal()
     run_dir = run_dir.absolute()
-    if allocation.is_numbered:
-        return _run_numbered(allocation, read_job, run_dir)
-    numbers = NodeNumbers(allocation, run_dir)
-    try:
-        found = numbers.wait(_say)
-    except OSError as error:
-        found = _unusable(allocation, run_dir, error)
-    if isinstance(found, End):
-        print(found.says, file=sys.stderr)
-        return found.exit_code
-    allocation = dataclasses.replace(allocation, node=found.node, is_numbered=True)
-    with numbers.holding(found, partial(_exit_as_replaced, allocation)):
-        return _run_numbered(allocation, read_job, run_dir)
+    with (
+        os.fdopen(os.dup(STDERR), "wb") as output,
+        os.fdopen(os.dup(STDOUT), "wb") as stdout,
+        ExitStack() as held,
+    ):
+        node = _Participant(allocation, run_dir, stdout.fileno(), output.fileno())
+        try:
+            if (end := node.take_place(read_given, held)) is not None:
+                print(end.says, file=sys.stderr)
+                return end.exit_code
+            end, tells = node.participate(read_job)
+        except OSError as error:
+            return node.leave_for(error)
+        return node.report(end, tells=tells)
 
 
 def _exit_as_replaced(allocation: Allocation) -> None:
@@ -102,6 +120,8 @@ def _exit_as_replaced(allocation: Allocation) -> None:
 
 
 def _unusable(allocation: Allocation, run_dir: Path, error: OSError) -> End:
+    if isinstance(error, NoHardLinks):
+        return End(ExitCode.REFUSED, f"refused: {NO_HARD_LINKS.format(run_dir)}", is_final=True)
     if allocation.is_array_task and not isinstance(error, PermissionError):
         # A refusal would cancel the queued tasks, perhaps for one node's bad mount.
         return End(NODES_LOST, f"failed: {allocation.node_name} cannot use {run_dir} ({error}).")
@@ -112,63 +132,27 @@ def _unusable(allocation: Allocation, run_dir: Path, error: OSError) -> End:
     return End(ExitCode.REFUSED, says, is_final=True)
 
 
-def _run_numbered(allocation: Allocation, read_job: ReadJob, run_dir: Path) -> int:
-    with (
-        os.fdopen(os.dup(STDERR), "wb") as output,
-        os.fdopen(os.dup(STDOUT), "wb") as stdout,
-    ):
-        if allocation.node:
-            own = run_dir / "logs" / f"agent{allocation.node}.log"
-            # srun merges the output of all nodes, so none of them looks silent.
-            if not allocation.is_slurm:
-                _say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
-            log = open_log(own)
-            os.dup2(log, STDOUT)
-            os.dup2(log, STDERR)
-        node = _Participant(allocation, run_dir, stdout.fileno())
-        try:
-            end, tells = node.participate(read_job)
-        except OSError as error:
-            end, tells = _unusable(allocation, run_dir, error), not allocation.node
-        ends_job = tells and not isinstance(end, _NodeLeft)
-        for number in stop_signals() if allocation.is_slurm else ():
-            # A late signal must not cost the requeue.
-            signal.signal(number, signal.SIG_IGN)
-        end, changes = node.with_requeue(end) if ends_job else (end, [])
-        # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
-        if tells or allocation.node or not allocation.is_slurm:
-            with suppress(OSError):  # srun may be gone.
-                os.write(
-                    output.fileno() if tells else STDERR, f"{end.says}\n".encode(errors="replace")
-                )
-    if ends_job:
-        _write_end_file(end, changes)
-    if ends_job and allocation.node and allocation.is_slurm:
-        end_if_script_is_lost(os.environ, again=end.again, changes=changes)
-    return end.exit_code
-
-
-def _write_end_file(end: End, changes: Sequence[str]) -> None:
-    text = f"{end.exit_code:d} {'again' if end.again else ''}\n"
-    if changes:
-        text += f"{' '.join(changes)}\n"
-    if path := os.environ.get(END_FILE):
-        with suppress(OSError):
-            Path(path).write_text(text)
-
-
 class _Participant:
     """This node's part in all launches of its allocation.
 
-    `stdout` is the file descriptor of the job's main output, even if this node's own output is
+    `stdout` and `stderr` are the descriptors of the job's main output, even if this node's own is
     redirected to a log file.
     """
 
-    def __init__(self, allocation: Allocation, run_dir: Path, stdout: int) -> None:
+    def __init__(self, allocation: Allocation, run_dir: Path, stdout: int, stderr: int) -> None:
         self._allocation = allocation
         self._run_dir = run_dir
         self._stdout = stdout
         self._slurm = SlurmJob(os.environ, run_dir, HostClocks("")) if allocation.is_slurm else None
+        self._stderr = stderr
+        self._watch = StartWatch(
+            [run_dir],
+            retry_seconds({}),
+            allocation.node_name,
+            stderr,
+            self._give_up,
+            lambda: self._slurm.limit.left if self._slurm else math.inf,
+        )
         self._was_signaled = threading.Event()
         self._meetings: list[Meeting] = []
         self._has_trained = False
@@ -176,6 +160,80 @@ class _Participant:
         """Whether a controller of this allocation has written to the journal."""
         self._fruitless = 0
         """The latest launches in a row that have trained nothing."""
+
+    def take_place(
+        self, read_given: Callable[[], Mapping[str, Any]], held: ExitStack
+    ) -> End | None:
+        """Get a number and a log, or the end of a job that needed no spare. Raises OSError."""
+        allocation = self._allocation
+        watch = self._watch
+        with watch.watching():
+            with suppress(OSError):
+                watch.seconds = retry_seconds(read_given())
+            export_password(watch.read(read_given))
+            # srun merges the output of all nodes.
+            is_heard = not (allocation.is_slurm and allocation.node)
+            if allocation.nodes > 1 and is_heard and (warning := overlay_warning(self._run_dir)):
+                watch.say(warning)
+            if not allocation.is_numbered:
+                if not watch.outlast(partial(has_hard_links, self._run_dir / "allocations")):
+                    raise NoHardLinks
+                numbers = NodeNumbers(allocation, self._run_dir)
+                found = watch.outlast(partial(numbers.wait, _say))
+                if isinstance(found, End):
+                    return found
+                allocation = dataclasses.replace(allocation, node=found.node, is_numbered=True)
+                self._allocation = allocation
+                held.enter_context(numbers.holding(found, partial(_exit_as_replaced, allocation)))
+            if allocation.node:
+                own = self._run_dir / "logs" / f"agent{allocation.node}.log"
+                if is_heard:
+                    _say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
+                log = open_log(own)
+                os.dup2(log, STDOUT)
+                os.dup2(log, STDERR)
+        return None
+
+    def report(self, end: End, *, tells: bool) -> int:
+        """Tell the user and Slurm how the job has ended, and return the exit code."""
+        allocation = self._allocation
+        ends_job = tells and not isinstance(end, _NodeLeft)
+        self._ignore_signals()
+        end, changes = self._with_requeue(end) if ends_job else (end, [])
+        # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
+        if tells or allocation.node or not allocation.is_slurm:
+            with suppress(OSError):  # srun may be gone.
+                line = f"{end.says}\n".encode(errors="replace")
+                os.write(self._stderr if tells else STDERR, line)
+        if ends_job:
+            tell_batch_script(end, changes, self._slurm)
+        if ends_job and allocation.node and allocation.is_slurm:
+            end_if_script_is_lost(os.environ, again=end.again, changes=changes)
+        return end.exit_code
+
+    def leave_for(self, error: OSError) -> int:
+        """Report an error of the storage, and return the exit code."""
+        allocation = self._allocation
+        if outage_in(error):
+            self._ignore_signals()
+            return self._give_up(f"The storage of {allocation.node_name} still fails ({error}).")
+        end = _unusable(allocation, self._run_dir, error)
+        return self.report(end, tells=not (allocation.is_slurm and allocation.node))
+
+    def _ignore_signals(self) -> None:
+        for number in stop_signals() if self._slurm else ():
+            # A late signal must not cost the requeue.
+            signal.signal(number, signal.SIG_IGN)
+
+    def _give_up(self, why: str) -> int:
+        # The job may be training without this node. But the first one runs the batch script, which
+        # could never requeue the job without the storage.
+        slurm = None if self._allocation.node else self._slurm
+        end = end_of_outage(why, slurm)
+        self._watch.say(end.says)
+        if slurm is not None:
+            tell_batch_script(end, [], slurm)
+        return end.exit_code
 
     def participate(self, read_job: ReadJob) -> tuple[End, bool]:
         """Return the job's outcome, and whether this node must report it. Raises OSError."""
@@ -187,9 +245,9 @@ class _Participant:
         if self._slurm is not None and not allocation.node:
             for warning in self._slurm.warnings():
                 _say(f"WARNING: {warning}")
-        # A later launch must have the same settings and code, whatever has been edited since.
-        rendezvous = Rendezvous(allocation, cache(read_job), self._run_dir, self._slurm)
-        meeting = rendezvous.meet()
+        rendezvous = Rendezvous(allocation, read_job, self._run_dir, self._slurm, self._watch)
+        with self._watch.watching():
+            meeting = rendezvous.meet()
         while True:
             self._meetings.append(meeting)
             is_newcomer = meeting.is_late and meeting.folder.read(End) is not None
@@ -253,7 +311,8 @@ class _Participant:
             return _NodeLeft(ExitCode.UNDRAINED, says), True
         if (end := meeting.folder.read(End)) is not None:
             return end, False
-        work = self._work(meeting, meeting.job)
+        work = self._watch.outlast(partial(self._work, meeting, meeting.job))
+        self._watch.outage = ""
         journal_bytes = _size(self._run_dir / JOURNAL)
         end, tells = _serve(work, meeting.job, self._stdout)
         self._has_journal |= _size(self._run_dir / JOURNAL) != journal_bytes
@@ -275,6 +334,10 @@ class _Participant:
         controller: tuple[str, ...] = ()
         if any(info.node == node for info in membership.servers):
             controller = _controller(job, store, job_file(folder, node))
+        if run.code and run.code.archive and node == membership.caller and not meeting.is_late:
+            # A node that joins would otherwise find the code of an earlier launch.
+            with raising_only_outages():
+                run.code.save(run.run_dir)
         is_elastic = loop_of(job.config).resumes_on_fewer_nodes
         launched = None
         if is_elastic and controller:
@@ -308,7 +371,7 @@ class _Participant:
             was_signaled=self._was_signaled,
         )
 
-    def with_requeue(self, end: End) -> tuple[End, list[str]]:
+    def _with_requeue(self, end: End) -> tuple[End, list[str]]:
         """Decide whether Slurm is to requeue the job, and return the changes to make then."""
         jobs = [meeting.job for meeting in self._meetings if meeting.job is not None]
         if self._slurm is None or not jobs or end.is_final or end.exit_code in FINAL:
@@ -356,7 +419,9 @@ def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
             return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
         result = End(ExitCode.REFUSED, f"refused: On {name}: {error}", is_final=True)
         has_run = any(info.saved >= 0 for info in work.membership.node_infos)
-        if has_run and isinstance(error, OSError | StoreUnavailable):
+        if outage_in(error):
+            result = End(NODES_LOST, f"failed: On {name}: {error}")
+        elif has_run and isinstance(error, OSError | StoreUnavailable):
             # The job is known to be valid, so this may be a full disk or a port of this node.
             result = End(NODES_LOST, f"failed: On {name}: {error}")
             if work.slurm_job is not None:
@@ -400,12 +465,19 @@ def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...
         os.environ[PASSWORD] = store.password.get_secret_value()
         store = store.model_copy(update={"password_env": PASSWORD})
     config = loop_of(job.config).config_for_children(job.run).model_copy(update={"store": store})
-    path.write_text(yaml.safe_dump(all_settings(config)))
+    _write_if_changed(path, yaml.safe_dump(all_settings(config)))
     words = ["controller", str(path), "--run-dir", str(job.run.run_dir)]
     if job.run.faults:
-        (faults := path.with_suffix(".faults.yaml")).write_text(dump_faults(job.run.faults))
+        faults = path.with_suffix(".faults.yaml")
+        _write_if_changed(faults, dump_faults(job.run.faults))
         words += ["--faults", str(faults)]
     return as_child(sys.executable, "-m", "everstep", *words, ignores_stop_signals=True)
+
+
+def _write_if_changed(path: Path, text: str) -> None:
+    # A node that returns to its job then needs no quota.
+    if not path.exists() or path.read_bytes() != text.encode():
+        replace_file(path, text.encode())
 
 
 @contextmanager
@@ -417,10 +489,10 @@ def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
 
         def follow() -> None:
             while not over.wait(0.5):
-                tail.deliver()
+                tail.deliver_if_changed()
             tail.deliver()
 
-        (following := threading.Thread(target=follow, daemon=True)).start()
+        (following := threading.Thread(target=follow, name="console", daemon=True)).start()
         try:
             yield notifier(config, listener, _say)
         finally:

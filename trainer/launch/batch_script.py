@@ -46,6 +46,9 @@ trap : TERM USR1 USR2
 code=$? again= changes=
 if [ -s "$EVERSTEP_END_FILE" ]; then
   {{ read -r code again; read -r changes; }} < "$EVERSTEP_END_FILE"
+elif [ "$code" = {lost} ] && ! echo "$code again" > "$EVERSTEP_END_FILE"; then
+  # The nodes have waited in vain for the storage, and could not write that file either.
+  again=yes
 elif [ "$code" != 0 ] && [ "$code" != {refused} ]; then
   # srun died, or all tasks were killed. Requeue at most {retries} times from the same checkpoint.
   saved=$(tac "$run_dir/journal.jsonl" 2> /dev/null |
@@ -106,6 +109,7 @@ def batch_script(
         run_dir=shlex.quote(str(run_dir.absolute())),
         variables=" ".join(f"{name}={value}" for name, value in variables.items()),
         refused=int(ExitCode.REFUSED),
+        lost=int(ExitCode.UNDRAINED),
         retries=RETRIES,
         srun=" ".join(SRUN_OPTIONS),
         command=shlex.join(command),

@@ -7,6 +7,7 @@ import json
 import os
 import socket
 import sys
+from functools import partial
 from pathlib import Path
 
 from xxhash import xxh3_64_hexdigest
@@ -18,6 +19,7 @@ from everstep.elastic.launch.local import RunResult, run_local
 from everstep.elastic.launch.requests import discard_stops
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.run_files.journal import Listener
@@ -66,33 +68,40 @@ def run_job(
     with contextlib.ExitStack() as holding:
         code = holding.enter_context(contextlib.ExitStack())
         code.callback(snapshot.release)
+        watch = StartWatch([run_dir], config.checkpoint.timeout_seconds)
+        starting = holding.enter_context(contextlib.ExitStack())
+        starting.enter_context(watch.watching())
         try:
             # A new directory is created only after all checks have passed.
-            is_there = run_dir.exists()
+            is_there = watch.read(run_dir.exists)
             if is_there:
                 holding.enter_context(held(run_dir))
                 discard_stops(run_dir)
-            config, run, found = prepare(config, faults, run_dir, Role.launcher(config, existing))
+            role = Role.launcher(config, existing)
+            config, run, found = watch.read(partial(prepare, config, faults, run_dir, role))
             if found.is_done(config):
                 noun = step_noun(config.script.loop)
                 reason = f"all {config.train.steps} {noun}s were already committed"
                 return RunResult("completed", reason, read_summary(run_dir))
             if not is_there:
-                holding.enter_context(held(run_dir))
+                watch.outlast(lambda: holding.enter_context(held(run_dir)))
             if existing is Existing.REPLACE:
                 clear_for_demo(run_dir)
             if run.checkpoint.is_on:
                 owner = _owner(run)
                 holding.callback(owner.remove)
-                owner.claim(print, runs_at)
+                watch.outlast(partial(owner.claim, print, runs_at))
                 holding.enter_context(owner.renewed())
-            result = _run(run, config, found, title)
-            if result.relaunch is not None:
-                # The next launch runs the same code, and does not read it again.
-                code.pop_all()
-            return result
-        except (RunDirTaken, FolderTaken, ForeignFile) as error:
+            had_logs = os.path.lexists(run.logs)
+            watch.outlast(partial(_write_inputs, run, config, found))
+        except (RunDirTaken, FolderTaken, ForeignFile, OSError) as error:
             raise RunRefused(str(error)) from None
+        starting.close()
+        result = _run(run, config, found, title, had_logs=had_logs)
+        if result.relaunch is not None:
+            # The next launch runs the same code, and does not read it again.
+            code.pop_all()
+        return result
 
 
 def _owner(run: RunSpec) -> Owner:
@@ -107,22 +116,24 @@ def _owner(run: RunSpec) -> Owner:
     return Owner(location, "run" if is_within else xxh3_64_hexdigest(os.fsencode(who)), who)
 
 
-def _run(run: RunSpec, config: RunConfig, found: Resumable, title: str) -> RunResult:
-    """Run a job after its run directory has been locked. Raises RunRefused if it cannot start."""
+def _write_inputs(run: RunSpec, config: RunConfig, found: Resumable) -> None:
     run_dir = run.run_dir
-    had_logs = os.path.lexists(run.logs)
+    reopen(run_dir) if found.earlier else claim(run_dir)
     try:
-        reopen(run_dir) if found.earlier else claim(run_dir)
-        try:
-            write_missing(run_dir, run.inputs)
-            if run.code is not None:
-                run.code.save(run_dir)
-        except OSError:
-            # A run without etcd does not need these files, and writes them once it can.
-            if config.store.kind != "memory":
-                raise
-    except OSError as error:
-        raise RunRefused(str(error)) from None
+        write_missing(run_dir, run.inputs)
+        if run.code is not None:
+            run.code.save(run_dir)
+    except OSError:
+        # A run without etcd does not need these files, and writes them once it can.
+        if config.store.kind != "memory":
+            raise
+
+
+def _run(
+    run: RunSpec, config: RunConfig, found: Resumable, title: str, *, had_logs: bool
+) -> RunResult:
+    """Run a job after its run directory has been prepared. Raises RunRefused if it cannot start."""
+    run_dir = run.run_dir
     with shown_job(config, title, run.logs, run.all_nodes) as listener:
         if sentence := found.describe(run_dir):
             listener(LauncherNotice(says=sentence))

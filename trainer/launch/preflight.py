@@ -31,6 +31,7 @@ from everstep.elastic.faults.checks import check_launcher
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.elastic.launch import requests
+from everstep.elastic.linux.file_systems import is_on_overlay
 from everstep.elastic.linux.system_calls import pidfd_open
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, STEPS
 from everstep.elastic.snapshots import host_memory
@@ -47,6 +48,11 @@ FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 LONGEST_SOCKET_PATH: Final = 107
 LISTENER: Final = "/listener-12345678"
 """The suffix that multiprocessing appends to its directory for the socket of a fork server."""
+NO_HARD_LINKS: Final = (
+    "The run directory {} is on a file system without hard links, such as a bucket mount, which "
+    "the nodes of a job cannot share safely. Give a --run-dir on NFS, Lustre or the like. --save "
+    "may stay on the bucket."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +74,16 @@ class Start:
 def missing(start: Start) -> list[str]:
     """Run all preflight checks on this machine, and return the problems, each with its remedy."""
     return [problem for check in CHECKS for problem in check(start)]
+
+
+def overlay_warning(run_dir: Path) -> str:
+    """Return a warning if other hosts cannot see the run directory of a multi-node job, or ""."""
+    if not is_on_overlay(run_dir):
+        return ""
+    return (
+        f"WARNING: The run directory {run_dir} is on this container's own overlay file system, "
+        "which other hosts do not see. Mount shared storage there, or give another --run-dir."
+    )
 
 
 def _kernel(start: Start) -> Iterator[str]:

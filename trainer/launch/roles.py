@@ -6,9 +6,10 @@ import asyncio
 import os
 import re
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from everstep.elastic.agent.events import Departure
@@ -17,7 +18,9 @@ from everstep.elastic.config.cluster import nodes_for
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.joining import next_launch, stored_relaunch
 from everstep.elastic.launch.signals import on_stop_signals, outlive_terminal
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.launch.stored_job import end_job, request_drain
+from everstep.elastic.linux.file_systems import has_hard_links
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.output import STDOUT
@@ -26,9 +29,11 @@ from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.config.facts import relaunched
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
+from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import STORE_SECONDS, join_stored_job
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.read_job import with_faults
@@ -39,6 +44,12 @@ NODE_VARIABLES = ("EVERSTEP_NODE", "JOB_COMPLETION_INDEX")
 """The environment variables that may contain the number of an agent's node."""
 KUBE_NODE = "EVERSTEP_KUBE_NODE"
 """The environment variable with the name of the Kubernetes node on which an agent runs."""
+
+
+def read_job_file(path: Path, overrides: Sequence[str]) -> JobFile:
+    """Read a job file, and wait for its storage if that fails. Raises ConfigError or OSError."""
+    watch = StartWatch([path.parent], retry_seconds(given_settings(overrides)))
+    return watch.outlast(partial(JobFile.read, path, overrides))
 
 
 def run_controller(
@@ -62,9 +73,13 @@ def run_controller(
     started = file.as_started(notify) if joins else file
     written = started.loaded()
     _check_endpoints(written, "controller")
+    watch = StartWatch([run_dir], retry_seconds(started.settings), "This controller")
+    has_launcher = is_launched or VARIABLE in os.environ
+    if not has_launcher:
+        watch.outlast(partial(_warn_of_run_dir, run_dir, notify))
     config = for_controller(written, run_dir, notify) if isinstance(written, ShortJob) else written
-    config, faults = with_faults(config, faults_file)
-    join_stored_job(config, run_dir)
+    config, faults = watch.outlast(partial(with_faults, config, faults_file))
+    watch.outlast(partial(join_stored_job, config, run_dir))
     if is_launched:
         leave_signals_to_parent()
     role = Role(has_controller=True, is_launched=is_launched)
@@ -72,7 +87,7 @@ def run_controller(
     pods = AgentPods.find(config.kubernetes, os.environ)
 
     def launch(config: RunConfig) -> object:
-        run = prepare(config, faults, run_dir, role).run
+        run = watch.read(partial(prepare, config, faults, run_dir, role)).run
         run = replace(run, file=started.shared) if joins else run
         run = replace(run, address=JobAddress.of(run.job, config.store, run.lease_seconds))
         run = with_launch_facts(run, os.environ)
@@ -83,7 +98,6 @@ def run_controller(
                 serve_controller(run, config.store, own, notify, listener, pods, lingers=lingers)
             )
 
-    has_launcher = is_launched or VARIABLE in os.environ
     ended = launch(config) if has_launcher else _launch_as_asked(launch, config, started, notify)
     return ended if isinstance(ended, Finish) else None
 
@@ -112,11 +126,15 @@ def run_agent(
     started = file.as_started(notify) if joins else file
     written = started.loaded()
     _check_endpoints(written, "agent")
-    config = for_agent(written, run_dir) if isinstance(written, ShortJob) else written
-    config, faults = with_faults(config, faults_file)
+    watch = StartWatch([run_dir], retry_seconds(started.settings), "This agent")
+    if isinstance(written, ShortJob):
+        config = read_with_code(watch, partial(for_agent, written, run_dir))
+    else:
+        config = written
+    config, faults = watch.outlast(partial(with_faults, config, faults_file))
     if started is file and config.megatron.facts_from == "read":
         _check_node(config, node)
-    join_stored_job(config, run_dir)
+    watch.outlast(partial(join_stored_job, config, run_dir))
     role = Role(range(node, node + 1), host, is_launched=is_launched)
 
     def launch(config: RunConfig) -> object:
@@ -124,7 +142,7 @@ def run_agent(
         if node >= nodes_for(config.cluster, config.parallel):
             notify(f"The running job has no node {node}, so this agent stays idle until SIGTERM.")
             return asyncio.run(_until_signal())
-        run = prepare(config, faults, run_dir, role).run
+        run = watch.read(partial(prepare, config, faults, run_dir, role)).run
         run = replace(run, file=started.shared) if joins else run
         own = host or own_address(
             config.cluster.network, config.store.endpoints[0].rpartition(":")[0]
@@ -145,6 +163,15 @@ def run_agent(
 
     ended = launch(config) if is_launched else _launch_as_asked(launch, config, started, notify)
     return ended if isinstance(ended, Stop | Departure) else None
+
+
+def _warn_of_run_dir(run_dir: Path, notify: Callable[[str], None]) -> None:
+    if warning := overlay_warning(run_dir):
+        notify(warning)
+    # These processes meet in etcd, so such a job does run. `prepare` reports any error.
+    with suppress(OSError):
+        if not has_hard_links(next(it for it in (run_dir, *run_dir.parents) if it.is_dir())):
+            notify(f"WARNING: {NO_HARD_LINKS.format(run_dir)}")
 
 
 def _launch_as_asked(

@@ -10,16 +10,19 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.trainer.config.file import ConfigError, load_settings, merged, overridden
 from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.config.short_job import ShortJob
+from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
 from everstep.trainer.launch.megatron.command_form import script_of
 from everstep.trainer.launch.megatron.first_save import (
     first_save,
+    given_save,
     has_new_arguments,
     save_of_first_node,
     shared_run_dir,
@@ -75,6 +78,13 @@ class Launch(Command):
             # With the complete snapshot, preparing the run does not read the script again.
             final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
         return job
+
+    def job_despite_outage(self) -> ScriptJob:
+        """Do what `job` does, and wait for storage that fails. Raises OSError too."""
+        seconds = retry_seconds(given_settings(self.overrides))
+        script = StartWatch([Path()], seconds).read(lambda: self.script)
+        folders = [self.run_dir or Path(given_save(script)), Path(script.path).parent]
+        return read_with_code(StartWatch(folders, seconds), self.job)
 
     def needs_megatron(self) -> bool:
         """Return whether the command can only be restarted, or is more than a Python file."""

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.linux.file_systems import raising_only_outages
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.script import Script
@@ -33,7 +34,7 @@ def save_of_first_node(script: Script, own: str, run_dir: Path) -> str:
     if own and own != given_save(script):
         link = run_dir / "allocations" / f"save-{xxh3_64_hexdigest(msgspec.json.encode(script))}"
         # Nodes that cannot agree here are refused at their rendezvous.
-        with suppress(OSError):
+        with raising_only_outages():
             link.parent.mkdir(parents=True, exist_ok=True)
             with suppress(FileExistsError):
                 link.symlink_to(own)

@@ -1,5 +1,6 @@
 """Which nodes launch a job of four. One of them is real, and the others register like it."""
 
+import errno
 import socket
 from dataclasses import replace
 
@@ -13,6 +14,7 @@ from everstep.elastic.allocation.launch_facts import standing_requests
 from everstep.elastic.allocation.node_membership import End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from everstep.elastic.allocation.slurm_job import SlurmJob
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
@@ -37,6 +39,7 @@ class Nodes:
     def __init__(self, job):
         self.job = job
         self.others = {}
+        self.watch = StartWatch([], 0.0)
         self.are_members_dead = False
 
     def meet(self, present, *overrides, **changes):
@@ -47,7 +50,7 @@ class Nodes:
         self.slurm.can_requeue = True
         config = self.job.config("cluster.nodes=4", *overrides, allocation=allocation)
         slurm = self.slurm if allocation.is_slurm else None
-        self.own = Rendezvous(allocation, lambda: (config, ()), self.job.run_dir, slurm)
+        self.own = Rendezvous(allocation, lambda: (config, ()), self.job.run_dir, slurm, self.watch)
         self.meeting = self.own.meet()
         return self.meeting.membership
 
@@ -100,6 +103,23 @@ def test_node_joins_although_the_masters_name_does_not_resolve(nodes, monkeypatc
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     assert launched(nodes.meet([1, 0, 2, 3], peer="pending-pod")) == [0, 1, 2, 3]
+
+
+def test_nodes_that_are_absent_after_an_outage_are_neither_blamed_nor_final(nodes):
+    nodes.watch.outage = "Stale file handle"
+    end = nodes.meet([0, 1], IMPATIENT, is_slurm=True).end
+    assert end.exit_code == 5 and not end.is_final
+    assert not nodes.slurm.record().bad_hosts
+
+
+def test_node_is_a_member_although_its_decision_seemed_to_fail(nodes, monkeypatch):
+    def decide(folder, record, plain=StartFolder.decide):
+        plain(folder, record)
+        raise OSError(errno.ESTALE, "Stale file handle")
+
+    monkeypatch.setattr(StartFolder, "decide", decide)
+    assert launched(nodes.meet([0, 1, 2, 3])) == [0, 1, 2, 3]
+    assert nodes.meeting.folder.path.name == "1" and not nodes.meeting.is_late
 
 
 def test_new_run_starts_in_a_smaller_allocation_only_if_the_user_expects_one(nodes):

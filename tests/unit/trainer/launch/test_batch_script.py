@@ -75,6 +75,10 @@ def test_other_ends(start, srun, state, expected):
     assert start(srun, state) == expected
 
 
+def test_start_that_gave_up_on_its_storage_is_requeued_without_an_end_file(start):
+    assert start("rm -r run; touch run; exit 5") == (5, True)
+
+
 def test_changes_are_made_after_the_requeue_has_signaled_the_script(start):
     Path("scontrol").write_text('#!/bin/sh\nkill $PPID $$; echo "$@" >> asked\n')
     start(r'printf "18 again\nNumNodes=2 ExcNodeList=n1,n2\n" > "$EVERSTEP_END_FILE"')

@@ -1,0 +1,85 @@
+"""A job whose heartbeats in files are stale keeps what it has while its etcd knows it."""
+
+import asyncio
+import os
+import socket
+import time
+from dataclasses import replace
+
+import pytest
+
+from everstep.elastic.allocation.allocation import Allocation
+from everstep.elastic.allocation.node_membership import NodeMembership
+from everstep.elastic.allocation.node_rendezvous import current_start
+from everstep.elastic.checkpoint import owner
+from everstep.elastic.checkpoint.owner import FolderTaken, Owner
+from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.protocol.keys import agent_key, start_key
+from everstep.elastic.store import job_address
+from everstep.elastic.store.job_address import JobAddress, runs_at
+from everstep.elastic.store.open import open_store
+from tests.integration.store.servers import etcd_members
+
+NODE = Allocation("Slurm job 7.0 (start 0)", 2, 1, "n1", 1, "127.0.0.1", is_slurm=True)
+
+
+def change(address, operation):
+    async def run():
+        async with open_store(StoreConfig.model_validate_json(address.store), None) as store:
+            await operation(store)
+
+    asyncio.run(run())
+
+
+@pytest.fixture
+def address(tmp_path, monkeypatch):
+    monkeypatch.setattr(job_address, "LOOK_SECONDS", 0.01)
+    with etcd_members(tmp_path, 1) as members:
+        found = JobAddress.of("job", StoreConfig(endpoints=tuple(members)), 0.0)
+        change(found, lambda store: store.put(start_key("job"), b"first"))
+        change(found, lambda store: store.put(agent_key("job", 3), b"agent"))
+        yield found.marked(start_key("job"), "first")
+
+
+def test_users_etcd_vouches_neither_for_another_launch_nor_for_a_killed_one(address):
+    assert address.live_nodes() == {3} and address.runs()
+    assert not address.marked(start_key("job"), "earlier").runs()
+    change(address, lambda store: store.delete(agent_key("job", 3)))
+    assert not address.runs()
+
+
+def test_silent_launch_is_joined_unless_slurm_has_requeued_it(address, tmp_path):
+    folder = current_start(tmp_path, NODE)
+    folder.path.mkdir(parents=True)
+    folder.decide(NodeMembership(NODE.name, 0, (), address=address))
+    os.utime(folder.path / "roll.json", (0, 0))
+    assert current_start(tmp_path, NODE) == folder
+    assert current_start(tmp_path, replace(NODE, name="Slurm job 77.0 (start 1)")) == folder
+    assert current_start(tmp_path, replace(NODE, name="Slurm job 7.0 (start 1)")) != folder
+
+
+def test_silent_job_keeps_its_save_until_etcd_has_lost_it(address, tmp_path, monkeypatch):
+    monkeypatch.setattr(owner, "RENEW_SECONDS", 0.01)
+    Owner(str(tmp_path), "first", "job a", address.line()).write(owner.HOLDS)
+    second = Owner(str(tmp_path), "second", "job b")
+    with pytest.raises(FolderTaken, match="in use by job a, and"):
+        second.claim(print, runs_at)
+    change(address, lambda store: store.delete(agent_key("job", 3)))
+    second.claim(print, runs_at)
+    assert not (tmp_path / "first.owner").exists()
+
+
+def test_nobody_waits_for_an_etcd_that_has_exited():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        store = StoreConfig(endpoints=(f"127.0.0.1:{closed.getsockname()[1]}",))
+        began_at = time.monotonic()
+        assert not JobAddress.of("job", store, 15.0).runs()
+    assert time.monotonic() - began_at < job_address.ANSWER_SECONDS
+
+
+def test_address_has_no_password():
+    store = StoreConfig(endpoints=("127.0.0.1:1",), user="me", password="hunter2")
+    address = JobAddress.of("job", store, 1.0)
+    assert "hunter2" not in address.line()
+    assert StoreConfig.model_validate_json(address.store).password_env == job_address.PASSWORD

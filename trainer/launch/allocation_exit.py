@@ -1,0 +1,44 @@
+"""Tells the batch script or Slurm how an allocation has ended, even without the storage."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from everstep.elastic.allocation.node_membership import NODES_LOST, End
+from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
+from everstep.elastic.run_files.threads import Threads
+
+STORAGE_SECONDS = 10.0
+"""How long a node that wants a requeue waits for a file."""
+
+
+def end_of_outage(why: str, slurm: SlurmJob | None) -> End:
+    """Return the end of a start that has given up on its storage. Only one node passes `slurm`."""
+    if slurm is None or not slurm.can_requeue:
+        return End(NODES_LOST, f"failed: {why}")
+    again = True
+    with suppress(TimeoutError):
+        again = Threads().submit(slurm.count_unlucky_start).result(STORAGE_SECONDS)
+    then = "asks for a requeue" if again else "has been requeued too often without saving"
+    return End(NODES_LOST, f"failed: {why} The job {then}.", again=again)
+
+
+def tell_batch_script(end: End, changes: Sequence[str], slurm: SlurmJob | None) -> None:
+    """Write the end file, or else do the requeue that it would have asked for."""
+    path = os.environ.get(END_FILE)
+    if not path:
+        return
+    text = f"{end.exit_code:d} {'again' if end.again else ''}\n"
+    if changes:
+        text += f"{' '.join(changes)}\n"
+    writing = Threads().submit(Path(path).write_text, text)
+    try:
+        writing.result(STORAGE_SECONDS if end.again else None)
+    except OSError:
+        if end.again and slurm is not None and not slurm.requeue_now(changes):
+            # Without scontrol, as in a container, a file that is only slow is the last hope.
+            with suppress(OSError):
+                writing.result(min(max(0.0, slurm.limit.left), 3600.0))
