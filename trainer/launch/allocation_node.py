@@ -39,6 +39,7 @@ from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal, stop_signals
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.file_systems import has_hard_links, outage_in, raising_only_outages
+from everstep.elastic.linux.spool import open_spool
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import LaunchedNodes
@@ -46,7 +47,7 @@ from everstep.elastic.protocol.plan import NoPlan
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.not_started import note_not_started
-from everstep.elastic.run_files.output import STDERR, STDOUT, open_log
+from everstep.elastic.run_files.output import STDERR, STDOUT
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import RunTail
@@ -189,9 +190,10 @@ class _Participant:
                 own = self._run_dir / "logs" / f"agent{allocation.node}.log"
                 if is_heard:
                     _say(f"Node {allocation.node} logs to {own}. Node 0 prints the job's events.")
-                log = open_log(own)
+                log = open_spool(own)
                 os.dup2(log, STDOUT)
                 os.dup2(log, STDERR)
+                os.close(log)
         return None
 
     def report(self, end: End, *, tells: bool) -> int:
