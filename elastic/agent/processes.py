@@ -25,10 +25,17 @@ import msgspec
 from everstep.elastic.agent import events
 from everstep.elastic.agent.events import Event
 from everstep.elastic.agent.spawn import Child, Spawner, reap_orphans
+from everstep.elastic.agent.storage_probe import StorageProbe
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux.spool import path_of
-from everstep.elastic.protocol.messages import AgentMessage, WorkerHeartbeat, WorkerMessage
+from everstep.elastic.protocol.messages import (
+    AgentMessage,
+    StorageChecked,
+    StorageHolds,
+    WorkerHeartbeat,
+    WorkerMessage,
+)
 from everstep.elastic.protocol.profiles import ProfileProgress
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.output import open_worker_log
@@ -39,7 +46,7 @@ from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import HeartbeatLost, ProcessExited
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
-from everstep.health.policy import look_seconds
+from everstep.health.policy import look_seconds, storage_look_seconds
 from everstep.health.probes.base import Probe
 from everstep.health.probes.process import ProcessProbe, error_file, read_error, read_exit
 from everstep.health.rules import NO_RULES, Rules
@@ -146,6 +153,13 @@ class _Process:
         self.connection.close()
         os.close(self.spool)
 
+    @property
+    def has_room(self) -> bool:
+        """Whether most of the connection's buffer is free."""
+        writable = select.poll()
+        writable.register(self.connection, select.POLLOUT)
+        return bool(writable.poll(0))
+
 
 class NodeProcesses:
     """The worker processes of a node, during one registration of the node's agent.
@@ -177,8 +191,28 @@ class NodeProcesses:
         self._decoder = msgspec.msgpack.Decoder(list[WorkerMessage])
 
     async def watch(self) -> None:
-        """Check for hung workers and for a stall of the whole node, until canceled."""
-        await keep_running("Watching for hangs", self._watch, self._spec.logs)
+        """Check for hung workers, hung storage and a stall of the whole node, until canceled."""
+        logs = self._spec.logs
+        watches = [keep_running("Watching for hangs", self._watch, logs)]
+        if self._spec.has_snapshots:
+            watches.append(keep_running("Watching the storage", self._watch_storage, logs))
+        await asyncio.gather(*watches)
+
+    async def _watch_storage(self) -> None:
+        liveness = self._liveness
+        probe = StorageProbe()
+        what = ""
+        while True:
+            await asyncio.sleep(storage_look_seconds(self._spec.health))
+            hanging = await in_thread(probe.look, dict(self._process_ids()), liveness.still())
+            devices = liveness.hold(hanging)
+            is_moving = liveness.moves_despite_storage
+            if hanging or what or is_moving:
+                what = next((hanging[it] for it in (*devices, *hanging) if it in hanging), "")
+                held = tuple(sorted(it for it in self._processes if it.device in devices))
+                timeout = liveness.collective_timeout
+                report = StorageChecked(self._spec.node, what, held, timeout, is_moving)
+                self._deliver(events.StorageNews(report))
 
     async def _watch(self) -> None:
         seconds = look_seconds(self._spec.health)
@@ -229,6 +263,10 @@ class NodeProcesses:
 
     def send(self, message: AgentMessage, members: Collection[Member]) -> None:
         """Send `message` to these workers."""
+        if isinstance(message, StorageHolds):
+            self._liveness.hold_all()
+            # A worker that storage blocks reads nothing, and a full socket would block the agent.
+            members = [it for it in members if self._processes[it].has_room]
         encoded = msgspec.msgpack.encode(message)
         for member in members:
             process = self._processes[member]
