@@ -11,6 +11,7 @@ import io
 import os
 import re
 import zipfile
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,11 @@ METADATA, BACKENDS = ".metadata", "metadata.json"
 """The files that a save in one of the distributed formats writes last."""
 RUN_CONFIG, OWN_TRAIN_STATE = "run_config.yaml", "train_state.pt"
 """The files that Bridge, and Megatron from version 0.21 on, then add to the checkpoint."""
+_CHECKPOINT_FILE: Final = re.compile(
+    r"(^|/)iter_\d+/(\w*__\d+_\d+\.distcp|\.metadata(\.tmp)?|(metadata|integrity)\.json"
+    r"|run_config\.yaml|(common|train_state)\.pt|mp_rank_[\d_]+/(model_optim_rng|distrib_optim"
+    r"|(layer_wise_optimizer_|train_dataloader_dprank)\d+)\.pt)$"
+)
 
 
 class DamagedTracker(OSError):
@@ -61,6 +67,11 @@ def folder_of(save: str | Path, iteration: int) -> Path:
     return Path(save, f"iter_{iteration:07}")
 
 
+def is_checkpoint_file(path: str | Path) -> bool:
+    """Return whether Megatron writes a file of this name anew whenever it saves that iteration."""
+    return _CHECKPOINT_FILE.search(str(path)) is not None
+
+
 def iterations(save: str | Path) -> list[int]:
     """Return the iterations that have a directory, complete or not, in order. Raises OSError."""
     with suppress(FileNotFoundError, NotADirectoryError):
@@ -83,7 +94,9 @@ def has_release(save: str | Path) -> bool:
     return Path(save, "release").is_dir()
 
 
-def point_tracker_at(save: str | Path, iteration: int | None) -> None:
+def point_tracker_at(
+    save: str | Path, iteration: int | None, check: Callable[[], None] = lambda: None
+) -> None:
     """Make both tracker files name `iteration`. Raises OSError.
 
     With None, they are as before the first save: they name the ``release`` weights, or are removed.
@@ -95,8 +108,8 @@ def point_tracker_at(save: str | Path, iteration: int | None) -> None:
         text = b"%d" % iteration
         with suppress(FileNotFoundError):
             state = (folder_of(save, iteration) / OWN_TRAIN_STATE).read_bytes()
-    replace_tracker(Path(save, TRACKER), text)
-    replace_tracker(Path(save, TRAIN_STATE), state)
+    replace_tracker(Path(save, TRACKER), text, check)
+    replace_tracker(Path(save, TRAIN_STATE), state, check)
 
 
 def mend_tracker(save: str | Path, iteration: int) -> None:
@@ -112,8 +125,13 @@ def mend_tracker(save: str | Path, iteration: int) -> None:
         point_tracker_at(save, tracked or iteration)
 
 
-def replace_tracker(path: Path, content: bytes | None) -> None:
-    """Replace a tracker file atomically and durably, or remove it if `content` is None."""
+def replace_tracker(
+    path: Path, content: bytes | None, check: Callable[[], None] = lambda: None
+) -> None:
+    """Replace a tracker file atomically and durably, or remove it if `content` is None.
+
+    `check` runs just before the rename, and may raise to prevent it.
+    """
     if content is None:
         path.unlink(missing_ok=True)
         return
@@ -123,6 +141,7 @@ def replace_tracker(path: Path, content: bytes | None) -> None:
             file.write(content)
             file.flush()
             os.fsync(file.fileno())
+        check()
         partial.replace(path)
     finally:
         partial.unlink(missing_ok=True)

@@ -185,11 +185,13 @@ def read_summary(run_dir: Path) -> dict[str, Any]:
 
 def open_file(path: Path) -> io.RawIOBase:
     """Open a file for a `LineFile` or for `replace_file`, and create its directory if needed."""
+    # A dropped leader's write may arrive after its successor's lines, and must not land on them.
+    flags = _FLAGS | os.O_APPEND if path.suffix == ".jsonl" else _FLAGS
     try:
-        descriptor = os.open(path, _FLAGS, 0o666)
+        descriptor = os.open(path, flags, 0o666)
     except FileNotFoundError:
         path.parent.mkdir(parents=True, exist_ok=True)
-        descriptor = os.open(path, _FLAGS, 0o666)
+        descriptor = os.open(path, flags, 0o666)
     return io.FileIO(descriptor, "r+")
 
 
@@ -208,10 +210,10 @@ class LineFile:
         line again, or stop using this object.
         """
         with self._open_file(self._path) as file:
-            if self._failed_at is None:
-                _repair_end(file)
-            elif self._failed_at < file.seek(0, os.SEEK_END):
+            if self._failed_at is not None and _ends_with_part(file, self._failed_at, line):
                 file.truncate(self._failed_at)
+            else:
+                _repair_end(file)
             self._failed_at = file.seek(0, os.SEEK_END)
             _write(file, line)
         self._failed_at = None
@@ -228,6 +230,9 @@ class LineFile:
                 if is_first(line):
                     break
                 end += len(line)
+            else:
+                # Another leader may have appended since.
+                return
             reader.detach()
             file.truncate(end)
 
@@ -254,6 +259,16 @@ def _write(file: io.RawIOBase, content: bytes) -> None:
         if not written:
             raise OSError(errno.EIO, os.strerror(errno.EIO))
         left = left[written:]
+
+
+def _ends_with_part(file: io.RawIOBase, offset: int, line: bytes) -> bool:
+    """Return whether all that follows `offset` is left from a failed write of `line`."""
+    file.seek(offset)
+    rest = file.read(len(line) + 1)
+    if not rest or len(rest) > len(line):
+        return False
+    # A file system may have extended the file without storing the bytes.
+    return all(found in (0, written) for found, written in zip(rest, line, strict=False))
 
 
 def _repair_end(file: io.RawIOBase) -> None:

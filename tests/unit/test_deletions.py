@@ -18,6 +18,7 @@ MAY_DELETE = {
     "temporary files and folders of their own": """
         elastic/faults/storage.py
         elastic/launch/code.py
+        elastic/linux/file_systems.py
         elastic/linux/readers.py
         elastic/store/private_etcd.py
         trainer/data/own_loop/documents.py
@@ -53,8 +54,11 @@ MAY_DELETE = {
         elastic/checkpoint/megatron_tracker.py
         elastic/checkpoint/skipped.py
         trainer/megatron_loop/adapter/steps/data_indexes.py
+        trainer/megatron_loop/state/exclusive_files.py
         trainer/megatron_loop/state/kept_checkpoints.py
+        trainer/megatron_loop/state/repeated_saves.py
         trainer/megatron_loop/state/save_folder.py
+        trainer/megatron_loop/state/save_writer.py
     """,
     "a broken link under the old name of a run": "elastic/run_files/moved_dir.py",
     "nothing, since it only names these calls": "trainer/script/file_changes.py",

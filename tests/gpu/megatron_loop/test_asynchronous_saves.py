@@ -13,12 +13,14 @@ from tests.gpu.megatron_loop import test_rollback_requests as rollbacks
 from tests.gpu.megatron_loop.jobs import TINY, check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_benchmarks_of_the_loop import run
 from tests.gpu.megatron_loop.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
+from tests.gpu.megatron_loop.test_saves_on_mounts import cut_off_in_a_save
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
 from tests.gpu.stock_megatron.results import bit_differences
 
 pytest.importorskip("nvidia_resiliency_ext", reason="see the first lines of this file")
 FLAGS = (SMALL, TUNED, "--train-iters 8")
+NO_SNAPSHOTS = "megatron.snapshots=false"
 
 
 @pytest.mark.chaos
@@ -42,6 +44,14 @@ def test_a_save_that_a_failure_cuts_short_is_made_again(stock, tmp_path):
     load = f"--load {Path(job.folder, 'saved')} --ckpt-step 3"
     rest = run_stock(tmp_path / "torchrun", *FLAGS, load, transformer_engine=True)
     assert not bit_differences(rest, whole, from_step=4)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("server", ["oss", "mds"], ids=["write", "open"])
+def test_the_late_saver_of_a_dropped_node_changes_no_checkpoint(tmp_path, server):
+    saving = "--async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
+    # Without snapshots, the job returns to the iteration that it was saving.
+    cut_off_in_a_save(tmp_path, server, saving, settings=[NO_SNAPSHOTS])
 
 
 def finish_saves_before(step):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
+from zlib import crc32
 
 from everstep.elastic.checkpoint.last_load import (
     LAST_LOAD,
@@ -33,16 +34,23 @@ from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps.loads import Folders, MegatronLoads
+from everstep.trainer.megatron_loop.adapter.steps.loop import CheckpointUnusable
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.checkpoints.load_errors import diagnosed
+from everstep.trainer.megatron_loop.state.repeated_saves import Seals
+from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.script.torchrun_flags import how_to_skip
 from everstep.trainer.script.training_data import training_data
 from everstep.trainer.script.training_options import attempt_options
 
 T = TypeVar("T")
+MOST_VERIFIERS: Final = 64
+"""The ranks that share the verification of a checkpoint. Each of them looks up all its files."""
 
 
-def prepare_load(assignment: Assignment, restore: Callable[[TrainingState], None]) -> None:
+def prepare_load(
+    assignment: Assignment, restore: Callable[[TrainingState], None], votes: Votes
+) -> None:
     """Choose what Megatron loads, before it parses its flags. Raises StorageUnreadable.
 
     For a snapshot, Megatron calls `restore`.
@@ -58,7 +66,15 @@ def prepare_load(assignment: Assignment, restore: Callable[[TrainingState], None
         folders = folders._replace(non_persistent=0)
         if own and _in_save(assignment, partial(_is_only_in, save, own, plan.resume_step)):
             folders, source = folders._replace(non_persistent=plan.resume_step), Path(save, own)
-    loads = kind(lambda: diagnosed(folder), folders)
+    verify_once = cache(partial(_verify_repeat, assignment, votes, source))
+
+    @contextmanager
+    def guard() -> Iterator[None]:
+        verify_once()
+        with diagnosed(folder):
+            yield
+
+    loads = kind(guard, folders)
     if assignment.snapshots.restore is not None:
         loads.load_snapshot(restore)
     elif plan.checkpoint is not None:
@@ -73,6 +89,42 @@ def prepare_load(assignment: Assignment, restore: Callable[[TrainingState], None
             _in_save(assignment, partial(_return_to_release, save, assignment.snapshots.abandoned))
         loads.load_as_at_job_start(plan.resume_step)
     hooks.attach(loads)
+
+
+def _verify_repeat(assignment: Assignment, votes: Votes, source: Path) -> None:
+    """Read the checkpoint in full if it has repeated an interrupted save. All ranks must call this.
+
+    Raises CheckpointUnusable, or RuntimeError if the run knows no other checkpoint.
+    """
+    plan = assignment.plan
+    flags = assignment.config.megatron.load
+    save = assignment.config.checkpoint.location
+    if assignment.snapshots.restore is not None or not plan.resume_step:
+        return
+    if plan.checkpoint is not None:
+        seals = Seals(save, None if source == Path(save) else source)
+    elif flags.folder and not flags.renumbers:
+        seals = Seals(flags.folder)
+    else:
+        return
+    verifiers = range(0, assignment.world_size, -(-assignment.world_size // MOST_VERIFIERS))
+
+    def is_share(path: Path) -> bool:
+        name = f"{path.parent.name}/{path.name}"
+        return verifiers[crc32(name.encode()) % len(verifiers)] == assignment.rank
+
+    def damages() -> list[str]:
+        if assignment.rank not in verifiers or plan.resume_step not in seals.iterations():
+            return []
+        if assignment.rank == 0:
+            print(f"everstep: Verifying iteration {plan.resume_step}, whose save was repeated.")
+        return seals.damages(plan.resume_step, is_share)[:1]
+
+    found = votes.cast("damage", _in_save(assignment, damages)).result().words
+    if found and plan.checkpoint is not None:
+        raise CheckpointUnusable(min(found))
+    if found:
+        raise RuntimeError(f"{min(found)}. Choose an earlier checkpoint with --ckpt-step.")
 
 
 def _return_to_release(save: str, abandoned: int) -> None:

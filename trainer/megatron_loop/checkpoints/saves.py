@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cached_property, partial
+from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.checkpoint.last_load import newest_non_persistent
 from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.checkpoint.megatron_tracker import folder_of
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT, SKIPPED, set_aside
 from everstep.elastic.protocol.messages import Finalized, SaveFailed
 from everstep.elastic.snapshots import files
@@ -22,17 +24,19 @@ from everstep.health.formatting import duration
 from everstep.health.heartbeat import Activity
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.megatron_loop.adapter import hooks, library
-from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
+from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.adapter.steps.savers import Savers
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.interruption import in_background
+from everstep.trainer.megatron_loop.checkpoints.repeats import Repeats
 from everstep.trainer.megatron_loop.state.kept_checkpoints import (
     KeptCheckpoints,
     remove_repeated_non_persistent,
 )
 from everstep.trainer.megatron_loop.state.save_folder import LOST, SAVED, UNTRACKED, SaveFolder
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh_names
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 
@@ -42,6 +46,7 @@ TIDYING_SECONDS: Final = 30.0
 """How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
 MOST_REASON_CHARACTERS: Final = 500
 LATE: Final = "late"
+CLEARED: Final = "cleared"
 
 
 class Saves:
@@ -72,9 +77,12 @@ class Saves:
         self._outcome = LOST
         """What the save of the step `_failed` has left."""
         self._deadline: float | None = None
-        self._folder = SaveFolder(assignment.config.checkpoint.location)
+        self._writer = SaveWriter(assignment.config.checkpoint.location)
+        self._repeats = Repeats(self._writer)
+        self._sealing: Future[None] | None = None
+        self._folder = SaveFolder(self._writer.save, self._writer.check)
         loaded = assignment.plan.resume_step if assignment.plan.checkpoint else 0
-        self._kept = KeptCheckpoints(assignment.config.checkpoint.location, loaded)
+        self._kept = KeptCheckpoints(self._writer.save, loaded, self._writer.check)
         self._has_retention = False
         """Whether Megatron has shown that it deletes older checkpoints."""
         self._retain_interval: int | None = None
@@ -86,7 +94,14 @@ class Saves:
         tidy = self._non_persistent_begins
         self._may_repeat_save = assignment.snapshots.restore is not None
         errors = SaveErrors(
-            self._agree, self._record_failure, writing, tidy, self._displaced, is_saved=self._adopt
+            self._agree,
+            self._record_failure,
+            writing,
+            tidy,
+            self._displaced,
+            is_saved=self._adopt,
+            writer=self._writer,
+            written=self._seal,
         )
         hooks.attach(errors)
         hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue(), Savers())
@@ -98,11 +113,17 @@ class Saves:
         iteration, interval = step + 1, _flag("save_interval")
         if not is_extra or (interval and iteration % interval == 0):
             self.unsaved.add(iteration)
+        self._take_over()
+        is_repeat = False
         if self._assignment.rank == 0:
+            if not self._kept.is_busy(iteration):
+                was_interrupted = self._kept.was_interrupted(iteration)
+                is_repeat = self._repeats.save_begins(iteration, was_interrupted=was_interrupted)
             self._folder.save_begins(step)
             self._kept.save_begins(iteration, self.unsaved, is_extra=iteration not in self.unsaved)
         if folder := self._idle_non_persistent_folder():
             self._kept.remove_partial_non_persistent(folder, None)
+        self._wait_for_folder(self._repeats, iteration, is_cleared=is_repeat)
 
     def exists(self, step: int) -> bool:
         """Return whether an earlier plan has completed the checkpoint of `step`."""
@@ -121,6 +142,7 @@ class Saves:
                 checkpoint = CheckpointId(step, assignment.plan.generation)
                 self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
                 try:
+                    self._writer.check()
                     set_aside(assignment.config.checkpoint.location, step)
                     result = f"It was moved to {SKIPPED}."
                 except OSError as error:
@@ -174,6 +196,33 @@ class Saves:
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()
+        if self._sealing is not None:
+            self._watch.interruption.wait(self._sealing, seconds=TIDYING_SECONDS)
+
+    def _take_over(self) -> None:
+        """Become the only plan that writes checkpoints, before rank 0 judges or removes any."""
+        is_new = self._assignment.rank == 0 and self._writer.take_over()
+        if names := self._agree([self._writer.name] * is_new):
+            (self._writer.name,) = names
+            # A rank 0 that was dropped meanwhile still finds the ballots of that first vote.
+            self._agree(())
+        if is_new:
+            self._repeats.look()
+            if self._non_persistent is not None:
+                self._non_persistent.look()
+
+    def _wait_for_folder(
+        self, repeats: Repeats | None, iteration: int, *, is_cleared: bool
+    ) -> None:
+        """Let no rank write before rank 0 has prepared the directory."""
+        if self._agree([CLEARED] * is_cleared) and repeats is not None:
+            refresh_names(Path(repeats.location))
+            refresh_names(folder_of(repeats.location, iteration))
+
+    def _seal(self, iteration: int, is_regular: bool) -> None:
+        repeats = self._repeats if is_regular else self._non_persistent
+        if repeats is not None and iteration in repeats:
+            self._sealing = in_background(partial(repeats.seal, iteration), "tidying")
 
     def _adopt(self, step: int) -> bool:
         """Return whether an earlier plan has saved `step`, and failed before it could say so.
@@ -202,7 +251,8 @@ class Saves:
         interval = _flag("save_retain_interval")
         if not interval or self._assignment.rank:
             # A fork may have a retention of its own.
-            return 0 if self._is_retained(tracked) else tracked
+            is_repeat = step is not None and step + 1 in self._repeats
+            return 0 if is_repeat or self._is_retained(tracked) else tracked
         if step is None:
             # Megatron would delete the last non-persistent iteration from --save itself.
             return 0
@@ -211,44 +261,65 @@ class Saves:
         iteration = self._kept.displace(tracked, step + 1, interval)
         if not iteration or self._is_retained(iteration):
             return 0
+        if step + 1 in self._repeats:
+            self._kept.keep_for_now(iteration)
+            return 0
         self._kept.deletion_begins([iteration])
         return iteration
 
     def _most_recent(self, folder: str, count: int, newest: int | None) -> int:
         assignment = self._assignment
-        if assignment.rank or not is_same_folder(folder, assignment.config.checkpoint.location):
+        if assignment.rank:
             return count
+        if not is_same_folder(folder, assignment.config.checkpoint.location):
+            # Megatron deletes non-persistent checkpoints before it saves the next.
+            repeats = self._non_persistent
+            return sys.maxsize if repeats is not None and repeats.is_newest() else count
         self._has_retention = True
-        return self._kept.most_recent(count, newest or self.newest + 1)
+        newest = newest or self.newest + 1
+        return sys.maxsize if newest in self._repeats else self._kept.most_recent(count, newest)
 
     def _non_persistent_begins(self, iteration: int) -> None:
         self.newest_non_persistent = iteration - 1
+        repeats = self._non_persistent
+        # A local checkpoint must not wait for shared storage.
+        if _flag("non_persistent_ckpt_type") == "global":
+            self._take_over()
         if self._assignment.rank == 0 and _flag("non_persistent_global_ckpt_dir"):
             self._kept.non_persistent_begins(iteration)
+        is_cleared = False
         if folder := self._idle_non_persistent_folder():
             self._kept.remove_partial_non_persistent(folder, iteration)
             if self._assignment.snapshots.restore is not None:
-                remove_repeated_non_persistent(folder, iteration)
+                is_cleared = remove_repeated_non_persistent(folder, iteration, self._writer.check)
             if not self._is_in_spike():
                 self._reporting.submit(self._tidy, self._remove_superseded_snapshots)
-        # No rank may write before that is done.
-        self._agree(())
+        if self._assignment.rank == 0 and repeats is not None:
+            is_cleared |= repeats.save_begins(iteration)
+        self._wait_for_folder(repeats, iteration, is_cleared=is_cleared)
 
     def _remove_superseded_snapshots(self) -> None:
         """Remove the snapshots on disk up to the newest complete non-persistent checkpoint."""
         config = self._assignment.config
         save = config.checkpoint.location
         iteration = newest_non_persistent(save, config.megatron.load.own_non_persistent(save))
-        files.remove_up_to(save, iteration - 1)
+        if iteration not in (self._non_persistent or ()):
+            files.remove_up_to(save, iteration - 1)
 
     def _idle_non_persistent_folder(self) -> str | None:
         """Return the directory of non-persistent checkpoints, if this rank may tidy it now."""
-        is_used = self._assignment.rank == 0 and _flag("non_persistent_ckpt_type") == "global"
-        if not is_used or library.current().is_saving():
+        if self._assignment.rank or self._non_persistent is None or library.current().is_saving():
+            return None
+        return self._non_persistent.location
+
+    @cached_property
+    def _non_persistent(self) -> Repeats | None:
+        """The repeats among non-persistent checkpoints, if those have a shared directory."""
+        if _flag("non_persistent_ckpt_type") != "global":
             return None
         save = self._assignment.config.checkpoint.location
         folder = _flag("non_persistent_global_ckpt_dir") or f"{save}/{NON_PERSISTENT}"
-        return None if is_same_folder(folder, save) else folder
+        return None if is_same_folder(folder, save) else Repeats(self._writer, folder)
 
     def _is_retained(self, iteration: int) -> bool:
         """Return whether a save must not delete the checkpoint before it, that of `iteration`."""
@@ -310,8 +381,9 @@ class Saves:
             sizes.append(self._folder.size(step))
 
         def remove_older() -> None:
-            # A snapshot on disk or an extra checkpoint may be the last state before the spike.
-            if not is_in_spike:
+            # A snapshot on disk or an extra checkpoint may be the last state before the spike,
+            # or the last one that no dropped node can damage.
+            if not is_in_spike and step + 1 not in self._repeats:
                 if self._has_retention:
                     self._kept.remove_extra(step + 1, self._retained, self._retain_interval)
                 files.remove_up_to(assignment.config.checkpoint.location, step)

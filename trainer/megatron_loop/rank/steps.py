@@ -156,7 +156,7 @@ class Steps:
             resources.callback(self._resume.close)
         self._check = RecoveryCheck(assignment, link, watch, votes)
         hooks.attach(self._loop)
-        prepare_load(assignment, self._load_early)
+        prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
         # The ranks look for a sign of trouble themselves, before the first snapshot.
         why = assignment.config.megatron.never_snapshots or self._check.why_no_snapshots

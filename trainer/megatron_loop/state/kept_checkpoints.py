@@ -34,10 +34,12 @@ RECORD: Final = "everstep/saves.json"
 class KeptCheckpoints:
     """The checkpoints in `location`, by iteration. The job has resumed from that of `loaded`.
 
-    Any thread may call the methods, and none raises OSError.
+    Any thread may call the methods, and none raises OSError. Nothing on disk is changed if `check`
+    raises, as `SaveWriter.check` does on a dropped node.
     """
 
-    def __init__(self, location: str, loaded: int = 0) -> None:
+    def __init__(self, location: str, loaded: int, check: Callable[[], None]) -> None:
+        self._check = check
         self._location, self._loaded = location, loaded
         self._record, self._lock = SaveRecord(), threading.Lock()
         self._stored: bytes | None = None
@@ -46,6 +48,15 @@ class KeptCheckpoints:
         """The checkpoints that this plan has completed, even if it could not write the tracker."""
         self._busy: set[int] = set()
         """The directories that Megatron is writing or deleting under this plan."""
+
+    def was_interrupted(self, iteration: int) -> bool:
+        """Return whether an earlier plan was writing or deleting this directory when it ended."""
+        with self._editing() as record:
+            return iteration in record.interrupted
+
+    def is_busy(self, iteration: int) -> bool:
+        """Return whether this plan's ranks may still be writing or deleting a directory."""
+        return iteration in self._busy
 
     def save_begins(self, iteration: int, unsaved: Collection[int], *, is_extra: bool) -> None:
         """Record a save. `unsaved` has the script's saves that are not known to be complete."""
@@ -97,11 +108,17 @@ class KeptCheckpoints:
                 return 0
             return displaced
 
+    def keep_for_now(self, iteration: int) -> None:
+        """Leave a displaced checkpoint for `remove_extra` to delete, after a later save."""
+        with self._editing() as record:
+            record.extra.add(iteration)
+
     def most_recent(self, count: int, newest: int) -> int:
         """Return how many directories up to `newest` hold `count` of the script's checkpoints."""
         self.save_completed(newest)
         try:
             found = [each for each in iterations(self._location) if each <= newest]
+            self._check()
         except OSError:
             return sys.maxsize
         with self._editing() as record:
@@ -154,6 +171,7 @@ class KeptCheckpoints:
             for iteration in own - {spared, latest_iteration(location)}:
                 folder = folder_of(location, iteration)
                 if not stored_at(folder).is_complete:
+                    self._check()
                     shutil.rmtree(folder)
                     _say_removed(folder)
             record.non_persistent &= {spared}
@@ -177,6 +195,7 @@ class KeptCheckpoints:
         folder = folder_of(self._location, iteration)
         # As for Megatron, a link is the user's way to protect a checkpoint.
         if folder.exists() and not folder.is_symlink() and iteration not in self._busy:
+            self._check()
             remove(folder)
         with self._editing() as record:
             if iteration not in self._busy:
@@ -195,14 +214,16 @@ class KeptCheckpoints:
             if self._stored not in (None, content):
                 with suppress(OSError):
                     path.parent.mkdir(parents=True, exist_ok=True)
-                    replace_tracker(path, content)
+                    replace_tracker(path, content, self._check)
                     self._stored = content
 
     def _read(self, path: Path) -> None:
         record, stored = self._record, SaveRecord()
         with suppress(FileNotFoundError, msgspec.DecodeError):
             stored = msgspec.json.decode(path.read_bytes(), type=SaveRecord)
+        stored.interrupted |= stored.unfinished
         self._stored = msgspec.json.encode(stored)
+        record.interrupted |= stored.interrupted
         record.substitutes = stored.substitutes | record.substitutes
         record.extra |= stored.extra - self._busy
         record.unfinished |= stored.unfinished
@@ -210,16 +231,22 @@ class KeptCheckpoints:
         record.before_extra = record.before_extra or stored.before_extra
 
 
-def remove_repeated_non_persistent(location: str, iteration: int) -> None:
+def remove_repeated_non_persistent(
+    location: str, iteration: int, check: Callable[[], None]
+) -> bool:
     """Remove the non-persistent checkpoint that a repeated step is about to save again.
 
     Megatron would otherwise delete the one before it, and then overwrite the only one left.
+    Returns whether there was one.
     """
     with suppress(OSError):
         if tracked_iteration(location) == iteration:
             earlier = [each for each in complete_iterations(location) if each < iteration]
-            point_tracker_at(location, max(earlier, default=None))
+            check()
+            point_tracker_at(location, max(earlier, default=None), check)
             shutil.rmtree(folder_of(location, iteration))
+            return True
+    return False
 
 
 def _say_removed(folder: Path) -> None:

@@ -34,8 +34,9 @@ class TrackerWriteError(OSError):
 class _Replacement(io.BytesIO):
     """A file's new content, which replaces the old one atomically when it is closed."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, check: Callable[[], None]) -> None:
         self._path = path
+        self._check = check
 
     def close(self) -> None:
         if not self.closed:
@@ -44,18 +45,20 @@ class _Replacement(io.BytesIO):
             # It is empty if the source of a copy could not be read.
             if content:
                 try:
-                    replace_tracker(self._path, content)
+                    replace_tracker(self._path, content, self._check)
                 except OSError as error:
                     raise TrackerWriteError(error.errno, error.strerror, str(self._path)) from error
 
 
 @contextmanager
-def atomic_trackers(displaced: Callable[[int], int] | None = None) -> Iterator[None]:
+def atomic_trackers(
+    displaced: Callable[[int], int] | None = None, check: Callable[[], None] = lambda: None
+) -> Iterator[None]:
     """Replace the files that name the newest checkpoint atomically, within the `with` block.
 
     Megatron truncates them first, so a failed write would leave no checkpoint that it can find.
     Its retention deletes the iteration that it reads there, so it reads what `displaced` returns
-    for the tracked one, which is 0 to delete nothing.
+    for the tracked one, which is 0 to delete nothing. No tracker changes if `check` raises.
     """
     plain_open = open
 
@@ -66,7 +69,7 @@ def atomic_trackers(displaced: Callable[[int], int] | None = None) -> Iterator[N
             return io.StringIO(str(displaced(int(text))) if text.strip().isdecimal() else text)
         if mode not in ("w", "wb") or name not in (TRACKER, TRAIN_STATE):
             return plain_open(file, mode, *more, **named)
-        content = _Replacement(Path(file).resolve())
+        content = _Replacement(Path(file).resolve(), check)
         return content if mode == "wb" else io.TextIOWrapper(content, "utf-8")
 
     with patch("builtins.open", open_file):
@@ -74,9 +77,13 @@ def atomic_trackers(displaced: Callable[[int], int] | None = None) -> Iterator[N
 
 
 class SaveFolder:
-    """The checkpoint directories in `location`. No method raises OSError."""
+    """The checkpoint directories in `location`. No method raises OSError.
 
-    def __init__(self, location: str) -> None:
+    Nothing is changed if `check` raises, as `SaveWriter.check` does on a dropped node.
+    """
+
+    def __init__(self, location: str, check: Callable[[], None] = lambda: None) -> None:
+        self._check = check
         self._location = location
         self._new: set[int] = set()
         """The steps whose directory held no checkpoint when their latest save began."""
@@ -113,7 +120,7 @@ class SaveFolder:
         """Point the tracker at the checkpoint of `step`, and return whether that succeeded."""
         with suppress(OSError):
             if looks_whole(self._folder(step)):
-                point_tracker_at(self._location, step + 1)
+                point_tracker_at(self._location, step + 1, self._check)
                 return True
         return False
 
@@ -151,6 +158,7 @@ class SaveFolder:
             with suppress(OSError):
                 # A save can fail after Megatron has named it, and deleted the one before.
                 if tracked_iteration(self._location) != step + 1 and self._folder(step).exists():
+                    self._check()
                     shutil.rmtree(self._folder(step))
                 self._partial.remove(step)
 

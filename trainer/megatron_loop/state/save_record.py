@@ -25,6 +25,8 @@ class SaveRecord(msgspec.Struct):
     """The directories that were being written or deleted, and so may be partial."""
     non_persistent: set[int] = set()
     """The saves that the run has begun in a --non-persistent-global-ckpt-dir, and may have left."""
+    interrupted: set[int] = set()
+    """The directories that an earlier plan left `unfinished`, until the run has saved past them."""
 
     def begin(self, iteration: int, missing: Collection[int], *, is_extra: bool) -> None:
         """Give a save its role. The script's saves in `missing` are lost or still pending."""
@@ -37,6 +39,7 @@ class SaveRecord(msgspec.Struct):
 
     def complete(self, iteration: int) -> list[int]:
         """Record that a checkpoint is written, and return the saves that it replaces."""
+        self.interrupted = {other for other in self.interrupted if other > iteration}
         for later in [other for other in self.substitutes if other > iteration]:
             if left := [lost for lost in self.substitutes.pop(later) if lost > iteration]:
                 self.substitutes[later] = left

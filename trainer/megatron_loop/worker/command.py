@@ -48,7 +48,10 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     output_since,
     status_behind_shell,
 )
-from everstep.trainer.megatron_loop.worker.command_guard import why_not_to_start
+from everstep.trainer.megatron_loop.worker.command_guard import (
+    clear_partial_saves,
+    why_not_to_start,
+)
 from everstep.trainer.megatron_loop.worker.command_resume import choose, share, shared
 from everstep.trainer.process.errors import recording_errors
 
@@ -115,6 +118,8 @@ class _Command:
             added = self._choose_resume() if assignment.rank == 0 else shared(assignment)
             if added is None:
                 return None
+            if assignment.rank and assignment.plan.generation > 1:
+                clear_partial_saves(assignment.config, is_first_rank=False)
             command += added
             self._pid = os.posix_spawnp(command[0], command, os.environ, setsigdef=_IGNORED_SIGNALS)
         except RendezvousLost as error:
@@ -150,6 +155,8 @@ class _Command:
                 self._link.send(ScriptRaised(*self._sender, 0, refusal, "", ErrorCause.REFUSAL))
             else:
                 arguments = choice.arguments
+                if is_restart:
+                    clear_partial_saves(config, is_first_rank=True)
                 self._link.send(ResumeChosen(*self._sender, *choice))
         share(assignment, arguments)
         return arguments

@@ -23,6 +23,7 @@ from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
+from everstep.trainer.megatron_loop.state.repeated_saves import clear_interrupted
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script.plain_load import PlainLoad, on_command_line
 
@@ -77,6 +78,15 @@ def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> s
         "resumes by itself, let megatron.resume_arguments repeat a flag, as in "
         f"'--save {{newest:{load.save}:{TRACKER}}}'"
     )
+
+
+def clear_partial_saves(config: RunConfig, *, is_first_rank: bool) -> None:
+    """Keep a restarted command from saving into files that a dropped node still has open."""
+    load = on_command_line(config.script.arguments)
+    save = config.megatron.plain_save or (load.save if load else None)
+    if save and not (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY):
+        with suppress(OSError):
+            clear_interrupted(save, is_first_rank=is_first_rank)
 
 
 def _has_saved_before(config: RunConfig, run_dir: Path, save: str) -> bool:

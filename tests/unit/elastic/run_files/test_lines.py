@@ -183,3 +183,25 @@ def test_a_reader_that_follows_a_file_bears_damage_and_removal(tmp_path: Path) -
     assert [each["number"] for each in tail.read()] == [1, 2]
     path.write_bytes(line_of(3))
     assert [each["number"] for each in tail.read()] == [3]
+
+
+def test_a_dropped_leaders_write_lands_after_the_lines_of_its_successor(tmp_path: Path) -> None:
+    path = tmp_path / "journal.jsonl"
+    with open_file(path) as dropped:
+        dropped.seek(0, io.SEEK_END)
+        LineFile(path).append(line_of(2))
+        dropped.write(line_of(1))
+    assert numbers(path) == [2, 1]
+
+
+def test_a_late_retry_does_not_cut_off_the_lines_of_a_successor(tmp_path: Path) -> None:
+    path = tmp_path / "journal.jsonl"
+    disk = Disk()
+    dropped = LineFile(path, disk.open)
+    disk.room = 3
+    with pytest.raises(OSError, match="No space"):
+        dropped.append(line_of(1))
+    LineFile(path).append(line_of(2))
+    disk.room = 100
+    dropped.append(line_of(1))
+    assert numbers(path) == [2, 1]

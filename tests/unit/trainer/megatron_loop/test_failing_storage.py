@@ -169,6 +169,7 @@ def test_if_only_the_tracker_fails_the_checkpoint_is_kept_and_not_rewritten(only
 @pytest.mark.parametrize(("spike_since", "seen"), [(None, "4"), (3, "4"), (4, "0"), (7, "0")])
 def test_retention_spares_the_last_state_before_a_spike(tmp_path, monkeypatch, spike_since, seen):
     monkeypatch.setattr(saves, "SaveErrors", errors := Mock())
+    monkeypatch.setattr(saves.Saves, "_agree", staticmethod(frozenset))
     monkeypatch.setattr(saves.hooks, "attach", attach := Mock())
     monkeypatch.setattr(saves, "in_background", lambda work, _: work())
     monkeypatch.setattr(saves.files, "remove_up_to", remove_snapshots := Mock())

@@ -190,3 +190,57 @@ def test_only_the_runs_own_partial_saves_are_removed_from_a_shared_directory(job
     job.start()
     job.save(5)
     assert iterations(shared) == [500]
+
+
+@pytest.mark.parametrize(("interval", "count"), [(100, None), (None, 1)])
+def test_the_state_before_a_repeated_save_is_kept_until_a_later_one(job, interval, count):
+    job.flags.save_retain_interval, job.flags.most_recent_k = interval, count
+    job.save(5)
+    snapshot = job.folder / "everstep/snapshot-000000007-g1"
+    snapshot.mkdir()
+    job.begin(10)
+    job.start()
+    assert job.save(10) == [5, 10] and snapshot.exists()
+    job.start()
+    assert job.save(15) == [15] and not snapshot.exists()
+
+
+def test_a_save_is_a_repeat_even_if_the_partial_one_was_removed_long_ago(job):
+    job.begin(10)
+    job.start()
+    assert job.save(5) == [5]
+    job.start()
+    assert job.save(10) == [5, 10]
+
+
+def test_the_retry_of_a_failed_save_is_no_repeat(job):
+    job.save(5)
+    job.begin(10)
+    job.saves._record_failure(9, "No space left")
+    assert job.save(10) == [10]
+
+
+def test_a_dropped_rank_0_changes_neither_checkpoints_nor_the_record(job):
+    job.begin(5)
+    dropped = job.saves
+    job.start()
+    job.begin(5)
+    record = (job.folder / RECORD).read_bytes()
+    dropped._record_failure(4, "Stale file handle")
+    dropped._report_checkpoint(2, 0.0, False)
+    dropped._kept.save_completed(5)
+    assert iterations(job.folder) == [5] and (job.folder / RECORD).read_bytes() == record
+
+
+def test_a_repeated_non_persistent_save_gets_new_files_and_displaces_nothing(job, monkeypatch):
+    monkeypatch.setattr(saves.Saves, "_remove_superseded_snapshots", Mock())
+    job.flags.non_persistent_ckpt_type = "global"
+    rolling = job.folder / "non_persistent"
+    shard = folder_of(rolling, 4) / "__1_0.distcp"
+    shard.parent.mkdir(parents=True)
+    shard.touch()
+    job.saves._non_persistent_begins(4)
+    assert not shard.exists()
+    for tracked, is_postponed in (2, True), (4, True), (6, False):
+        (rolling / TRACKER).write_text(str(tracked))
+        assert (job.saves._most_recent(str(rolling), 1, None) > 1) == is_postponed

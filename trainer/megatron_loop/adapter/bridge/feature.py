@@ -16,7 +16,6 @@ from everstep.trainer.megatron_loop.adapter.bridge.loads import BridgeLoads, loa
 from everstep.trainer.megatron_loop.adapter.bridge.loop import BridgeLoop
 from everstep.trainer.megatron_loop.adapter.bridge.mimo_loop import MimoLoop
 from everstep.trainer.megatron_loop.adapter.bridge.reduced_tp import BridgeGuestLoop, resize
-from everstep.trainer.megatron_loop.adapter.bridge.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.feature import NEEDS_ALL_GPUS
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 from everstep.trainer.megatron_loop.adapter.hooks import Feature
@@ -26,6 +25,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.adapter.steps import workarounds
 from everstep.trainer.megatron_loop.adapter.steps.finished_data import FinishedData
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
+from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.waits import Waits
 
 _DATA = "megatron.bridge.data"

@@ -17,6 +17,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loads import MegatronLoads
 from everstep.trainer.megatron_loop.adapter.steps.loggers import LoggerHooks
 from everstep.trainer.megatron_loop.adapter.steps.loop import MegatronLoop, TrainingLoop
 from everstep.trainer.megatron_loop.adapter.steps.phases import Phases
+from everstep.trainer.megatron_loop.adapter.steps.retention import MostRecent
 from everstep.trainer.megatron_loop.adapter.steps.save_errors import SaveErrors
 from everstep.trainer.megatron_loop.adapter.steps.save_queue import SaveQueue
 from everstep.trainer.megatron_loop.adapter.steps.savers import QUEUES, SHARED, Savers
@@ -117,6 +118,10 @@ MEGATRON_LM: Final = Feature(
         },
         LoggerHooks: {
             "megatron.training.global_vars:_set_tensorboard_writer": LoggerHooks.set_writer
+        },
+        MostRecent: {
+            "megatron.training.checkpointing:cleanup_old_non_persistent_checkpoint"
+            "(save_dir?, leave_ckpt_num?)?": MostRecent.delete_beyond_count
         },
         Waits: {VALIDATE: Waits.read_flags},
     },

@@ -7,15 +7,21 @@ of saves stays usable.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.steps.joint_writes import Agree, JointWrite
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.megatron_loop.state.exclusive_files import (
+    exclusive_archives,
+    exclusive_files,
+    write_exclusively,
+)
 from everstep.trainer.megatron_loop.state.save_folder import atomic_trackers
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
 
 
 class SaveErrors:
@@ -26,7 +32,8 @@ class SaveErrors:
     The context `writing` is entered for each part of a save that blocks training. A non-persistent
     save first calls `non_persistent_begins` with its iteration. `displaced` gets a save's step and
     the tracked iteration, and returns the iteration that retention may delete, or 0. A save
-    writes nothing if its step `is_saved` already.
+    writes nothing if its step `is_saved` already, or once another plan has replaced the `writer`.
+    `written` gets the iteration of each save that succeeds, and whether that is a regular one.
     """
 
     def __init__(
@@ -36,8 +43,14 @@ class SaveErrors:
         writing: Callable[[], AbstractContextManager[None]],
         non_persistent_begins: Callable[[int], None],
         displaced: Callable[[int | None, int], int],
-        is_saved: Callable[[int], bool] = lambda _: False,
+        *,
+        is_saved: Callable[[int], bool],
+        writer: SaveWriter,
+        written: Callable[[int, bool], None],
     ) -> None:
+        self._writer = writer
+        self._written = written
+        self._iteration = 0
         self._agree, self._failed, self._writing = agree, failed, writing
         self._non_persistent_begins, self._displaced = non_persistent_begins, displaced
         self._is_saved = is_saved
@@ -60,20 +73,24 @@ class SaveErrors:
                 call()
             return
         is_regular = not call.arguments.get("non_persistent_ckpt")
-        self._step = self._library.iteration(call) - 1 if is_regular else None
+        self._iteration = self._library.iteration(call)
+        self._step = self._iteration - 1 if is_regular else None
         self._is_scheduled = False
         if self._step is not None and self._is_saved(self._step):
             return
         if not is_regular:
             with self._writing():
-                self._non_persistent_begins(self._library.iteration(call))
+                self._non_persistent_begins(self._iteration)
         # An asynchronous save writes no tracker yet, and pickles `open` for its writer process.
-        with nullcontext() if self._library.arguments().async_save else self._trackers(self._step):
+        is_async = self._library.arguments().async_save
+        with exclusive_archives(self._writer) if is_async else self._guarded_files(self._step):
             # Bridge exports weights after it has scheduled a save, which may still succeed.
             is_written = self._attempt(call, lambda: None if self._is_scheduled else self._step)
         if not is_written:
             # The strategy caches plans, and the ranks may have got differently far with them.
             (call.arguments.get("checkpointing_context") or {}).pop("save_strategy", None)
+        elif not self._is_scheduled:
+            self._written(self._iteration, is_regular)
 
     def schedule(self, call: Call) -> None:
         if self._write is None:
@@ -82,20 +99,29 @@ class SaveErrors:
         self._write.meet()
         request, step = call.arguments["async_request"], self._step
         parts = list(request.finalize_fns)
+        iteration = self._iteration
 
         def finalize() -> None:
-            with self._trackers(step):
-                self._attempt(lambda: [part() for part in parts], lambda: step)
+            with self._guarded_files(step):
+                is_written = self._attempt(lambda: [part() for part in parts], lambda: step)
+            if is_written:
+                self._written(iteration, step is not None)
 
         request.finalize_fns[:] = [finalize]
+        if request.async_fn is not None and hasattr(request, "_replace"):
+            write = partial(write_exclusively, self._writer, request.async_fn)
+            call.arguments["async_request"] = request._replace(async_fn=write)
         call()
         self._is_scheduled = True
 
     def log_progress(self, call: Call) -> None:
         self._attempt(call, lambda: None)
 
-    def _trackers(self, step: int | None) -> AbstractContextManager[None]:
-        return atomic_trackers(partial(self._displaced, step))
+    @contextmanager
+    def _guarded_files(self, step: int | None) -> Iterator[None]:
+        displaced = partial(self._displaced, step)
+        with exclusive_files(self._writer), atomic_trackers(displaced, self._writer.check):
+            yield
 
     def _attempt(self, work: Callable[[], object], step: Callable[[], int | None]) -> bool:
         # An asynchronous save may have to finalize the previous one, to reuse its memory.

@@ -1,4 +1,7 @@
-"""Keeps Bridge's `most_recent_k` from deleting checkpoints that the job or its user still needs."""
+"""Keeps a limit on the number of checkpoints from deleting those that are still needed.
+
+Bridge has such a limit in `most_recent_k`, and Megatron-LM for its non-persistent checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +25,12 @@ class MostRecent:
     def delete_older(self, call: Call) -> None:
         if self._is_in_spike():
             return
+        self.delete_beyond_count(call)
+
+    def delete_beyond_count(self, call: Call) -> None:
         given = call.arguments
-        if count := given.get("leave_ckpt_num"):
+        count = given.get("leave_ckpt_num")
+        if count and "save_dir" in given:
             folder, newest = str(given["save_dir"]), given.get("max_iteration")
             given["leave_ckpt_num"] = self._widen(folder, count, newest)
         call()

@@ -1,0 +1,77 @@
+"""Rank 0's part in the saves that repeat an interrupted one (`state.repeated_saves`)."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+
+from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, tracked_iteration
+from everstep.trainer.megatron_loop.state.repeated_saves import (
+    Seals,
+    is_partial,
+    unlink_files,
+)
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.model.megatron_checkpoints import looks_whole
+
+
+class Repeats:
+    """A plan's repeats in --save, or in its `non_persistent` folder. No method raises OSError."""
+
+    def __init__(self, writer: SaveWriter, non_persistent: str | None = None) -> None:
+        self._writer = writer
+        self.location = non_persistent or writer.save
+        self._seals = Seals(writer.save, non_persistent)
+        self._left_behind: set[int] | None = None
+        """The saves that no record need list, such as those of torchrun."""
+        self._repeated: set[int] = set()
+
+    def __contains__(self, iteration: int) -> bool:
+        return iteration in self._repeated
+
+    def is_newest(self) -> bool:
+        """Return whether no save has ended since the latest repeat began."""
+        with suppress(OSError):
+            return any(it >= (tracked_iteration(self.location) or 0) for it in self._repeated)
+        return True
+
+    def look(self) -> None:
+        """Find what earlier plans have left, before this one first writes or tidies."""
+        if self._left_behind is not None:
+            return
+        self._left_behind = set()
+        with suppress(OSError):
+            found = iterations(self.location)
+            self._repeated = self._seals.iterations()
+            tracked = tracked_iteration(self.location) or 0
+            newer = (each for each in found if each > tracked)
+            self._left_behind = {it for it in newer if is_partial(folder_of(self.location, it))}
+
+    def save_begins(self, iteration: int, *, was_interrupted: bool = False) -> bool:
+        """Prepare the directory if this save is a repeat, and return whether it is."""
+        folder = folder_of(self.location, iteration)
+        is_repeat = was_interrupted or iteration in (self._left_behind or ())
+        if not (is_repeat or self._repeated):
+            return False
+        with suppress(OSError):
+            # The interrupted save may have ended after all, and may be the only checkpoint.
+            if iteration <= (tracked_iteration(self.location) or 0) and looks_whole(folder):
+                return False
+            self._repeated.discard(iteration)
+            if is_repeat:
+                self._repeated.add(iteration)
+                print(
+                    f"everstep: An earlier save of iteration {iteration} was interrupted, so this "
+                    "one gets new files, and is verified before it is loaded.",
+                    file=sys.stderr,
+                )
+                unlink_files(folder, self._writer.check)
+            self._writer.check()
+            self._seals.save_begins(iteration, is_repeat=is_repeat)
+            self._repeated &= {iteration, *iterations(self.location)}
+        return is_repeat
+
+    def seal(self, iteration: int) -> None:
+        """Record the files of a complete repeat. Without that, a load checks only their CRCs."""
+        with suppress(OSError):
+            self._seals.seal(iteration)

@@ -1,0 +1,66 @@
+"""Records which plan may write checkpoints into --save, so that a dropped node can tell it may not.
+
+A node that was cut off resumes its calls when storage returns, and may reach nothing else. So the
+record lies beside the checkpoints. Plans get random names, as a new run counts generations anew.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+from uuid import uuid4
+
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, replace_tracker
+
+WRITERS: Final = "everstep/writers.txt"
+"""The plans that have begun a save, with the present one last."""
+MOST_WRITERS: Final = 100
+_REPLACEMENT: Final = re.compile(rf"({TRACKER}|{TRAIN_STATE}|saves\.json)\.[0-9a-f]{{32}}\.partial")
+
+
+@dataclass
+class SaveWriter:
+    """A plan that saves into `save`. All its ranks take the `name` of rank 0."""
+
+    save: str
+    name: str = field(default_factory=lambda: uuid4().hex)
+
+    def take_over(self) -> bool:
+        """Try to replace all earlier writers. Return False if this one already has."""
+        path = Path(self.save, WRITERS)
+        with suppress(OSError):
+            names = self._names()
+            if names[-1:] == [self.name]:
+                return False
+            earlier = [name for name in names[-MOST_WRITERS:] if name != self.name]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            replace_tracker(path, "\n".join([*earlier, self.name, ""]).encode())
+            # A rename that is already on its way then finds nothing to rename.
+            for file in *Path(self.save).iterdir(), *path.parent.iterdir():
+                if _REPLACEMENT.fullmatch(file.name):
+                    file.unlink(missing_ok=True)
+        return True
+
+    def check(self) -> None:
+        """Raise OSError if a later plan is known to have taken over."""
+        names = []
+        with suppress(OSError):
+            names = self._names()
+        if self.name in names[:-1]:
+            raise OSError(errno.EBUSY, "Other ranks have begun to save here", self.save)
+
+    def _names(self) -> list[str]:
+        with suppress(FileNotFoundError):
+            return Path(self.save, WRITERS).read_text(errors="replace").split()
+        return []
+
+
+def refresh_names(folder: Path) -> None:
+    """Make this node's NFS client forget the names that another node has removed from `folder`."""
+    with suppress(OSError):
+        os.listdir(folder)  # noqa: PTH208
