@@ -156,6 +156,9 @@ SAVING = {
     "a kill in the save of a retained iteration": scenario(
         Start(at={4: "kill_in_save"}), flags="--save-retain-interval 4"
     ),
+    "a kill in the last save": scenario(
+        Start(at={8: "kill_in_save"}), flags="--save-retain-interval 4", intended="retention_waits"
+    ),
     "a save switch with retention": scenario(
         Start(at={5: "kill"}), habits="has_a_save_switch", flags="--save-retain-interval 4"
     ),

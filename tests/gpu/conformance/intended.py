@@ -113,6 +113,19 @@ def substitutes(it):
     return it.theirs is None and it.is_loadable and iteration in named.values()
 
 
+def retention_waits(it):
+    """**The repeat of an interrupted save deletes no checkpoint.**
+    [Retention](resume.md#which-checkpoints-are-kept) catches up with the next save."""
+    if it.kind != "checkpoint" or it.theirs is not None or not it.is_loadable:
+        return False
+    folder = it.name.rpartition("/")[0]
+    saved = (name for kind, name in it.all_ours if kind == "checkpoint")
+    newest = max(int(name[-7:]) for name in saved if name.rpartition("/")[0] == folder)
+    kills = (iteration for iteration, event in it.start.at.items() if event == "kill_in_save")
+    interval = int(re.findall(r"--save-interval (\d+)", it.flags)[-1])
+    return any(int(it.name[-7:]) < kill <= newest < kill + interval for kill in kills)
+
+
 def exit_code_18(it):
     """**A job that has saved and wants a requeue exits with 18**: after `--exit-interval`,
     `--exit-duration-in-mins` or a signal."""
@@ -188,6 +201,7 @@ INTENDED = (
     curves_are_trimmed,
     sigterm_saves_first,
     substitutes,
+    retention_waits,
     orders_hold_once,
     finished_runs_stay,
     newer_state_moves_aside,
