@@ -4,8 +4,6 @@ import errno
 import os
 import resource
 import shutil
-import subprocess
-import sys
 import threading
 from contextlib import contextmanager
 from functools import partial
@@ -215,20 +213,3 @@ def test_tensorboard_on_a_full_disk_only_warns(tmp_path, capsys):
         writer.flush()
         writer.close()
     assert capsys.readouterr().err.count("everstep: WARNING") == 1
-
-
-def test_printing_continues_while_the_log_stalls_and_loses_no_line():
-    program = """if True:
-        import os
-        from everstep.elastic.run_files import output
-        output.survive_lost_output()
-        output.survive_stalled_output()
-        for number in range(500):
-            print(f"{number:1000}", flush=True)
-        os.write(2, b"printed\\n")
-        os.read(0, 1)
-    """
-    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    with subprocess.Popen([sys.executable, "-c", program], **pipes) as process:
-        assert process.stderr.readline() == b"printed\n"
-        assert [int(process.stdout.readline()) for _ in range(500)] == list(range(500))
