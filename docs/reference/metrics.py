@@ -22,6 +22,7 @@ from everstep.elastic.protocol.journal.failures import (
     DeviceSpeedsEntry,
     FailureEntry,
     HangEntry,
+    StorageHangsEntry,
     StragglerEntry,
 )
 from everstep.elastic.protocol.journal.job import StartEntry
@@ -88,6 +89,7 @@ def families() -> list[Metric]:
     job = JobMetrics("1.0")
     for entry in RUN:
         job.add(entry)
+    job.note(StorageHangsEntry(nodes=[0], reason=""))
     agent, store = cast(Agent, _Agent()), StoreProbe(MemoryStore(), "job")
     feed = JobFeed(DOCS, job)
     feed.has_read = True
