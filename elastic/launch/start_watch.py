@@ -19,12 +19,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from everstep.elastic.linux.storage_waits import waits_below
-
 from everstep.elastic.launch.signals import stop_signals
 from everstep.elastic.linux.file_systems import check_answers, outage_in
+from everstep.elastic.linux.spool import flush_logs
+from everstep.elastic.linux.storage_waits import waits_below
 from everstep.elastic.run_files.output import STDERR
-from everstep.elastic.run_files.threads import Threads
 from everstep.health.formatting import duration
 
 T = TypeVar("T")
@@ -117,10 +116,9 @@ class StartWatch:
         return self.outlast(checked)
 
     def say(self, line: str) -> None:
-        """Print a line where the user sees it, which may be on the same storage."""
-        writing = Threads().submit(os.write, self._output, f"{line}\n".encode(errors="replace"))
+        """Print a line where the user sees it, even if this process writes to a log."""
         with suppress(OSError):
-            writing.result(LOOK_SECONDS)
+            os.write(self._output, f"{line}\n".encode(errors="replace"))
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -197,9 +195,12 @@ class StartWatch:
             why = f"{self._who} was still held up by its storage at {cause}"
             why += f" ({self.outage or 'it does not answer'})."
             if self._give_up is not None and number != signal.SIGINT:
-                os._exit(self._give_up(why))
-            self.say(f"interrupted: {why}")
-            os._exit(128 + number)
+                code = self._give_up(why)
+            else:
+                self.say(f"interrupted: {why}")
+                code = 128 + number
+            flush_logs()
+            os._exit(code)
 
 
 def _is_hang(looks: Sequence[dict[int, int]]) -> bool:

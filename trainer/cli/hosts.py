@@ -20,6 +20,7 @@ from everstep.trainer.cli.options import (
     Slurm,
     load_running_job,
     own_allocation,
+    path,
     refuse,
     refusing,
     with_new_stage,
@@ -55,7 +56,9 @@ def controller(
     config: ConfigFile,
     run_dir: Annotated[
         Path,
-        typer.Option(help="The run directory, which all controllers of a job must share."),
+        typer.Option(
+            parser=path, help="The run directory, which all controllers of a job must share."
+        ),
     ],
     overrides: Overrides = None,
     faults: FaultsFile = None,
@@ -102,8 +105,9 @@ def agent(
     run_dir: Annotated[
         Path | None,
         typer.Option(
+            parser=path,
             help="The run directory, which receives this node's logs. The default is runs/NAME for "
-            "the job file NAME.yaml."
+            "the job file NAME.yaml.",
         ),
     ] = None,
     slurm: Slurm = False,

@@ -20,6 +20,7 @@ from everstep.trainer.cli.options import (
     Overrides,
     Slurm,
     own_allocation,
+    path,
     refusing,
 )
 from everstep.trainer.cli.run import run_and_exit
@@ -65,9 +66,10 @@ Nodes = Annotated[
 RunDir = Annotated[
     Path | None,
     typer.Option(
+        parser=path,
         help="The directory for the run's logs and other files. The default is SAVE/run if the "
         "script has --save. Otherwise it is runs/JOB-TIME, or runs/SCRIPT on several hosts. "
-        "With --slurm or under torchrun, it is always runs/SCRIPT."
+        "With --slurm or under torchrun, it is always runs/SCRIPT.",
     ),
 ]
 DryRun = Annotated[

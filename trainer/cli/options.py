@@ -33,7 +33,14 @@ Slurm = Annotated[
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
-ConfigFile = Annotated[Path, typer.Argument(help="The job file, in YAML.")]
+
+
+def path(text: str) -> Path:
+    """Parse a path without typer's look at the file, which may hang before a start can say so."""
+    return Path(text)
+
+
+ConfigFile = Annotated[Path, typer.Argument(parser=path, help="The job file, in YAML.")]
 Overrides = Annotated[
     list[str] | None,
     typer.Option(

@@ -13,6 +13,7 @@ from everstep.trainer.cli.options import (
     NewStage,
     Overrides,
     load_job,
+    path,
     refuse,
     refusing,
     run_dir_or_new,
@@ -33,6 +34,7 @@ def run(
     run_dir: Annotated[
         Path | None,
         typer.Option(
+            parser=path,
             help="The directory for the run's logs and other files. The default is runs/JOB-TIME.",
             show_default=False,
         ),
@@ -73,11 +75,16 @@ def run(
     On the frozen loop, a job also runs on CPUs, and a resume may change settings that would not
     have affected the completed steps. Other changes need `--new-stage`.
     """
+    from everstep.elastic.launch.start_watch import StartWatch
+    from everstep.trainer.launch.early_settings import given_settings, retry_seconds
     from everstep.trainer.launch.written_job import Use
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     use = Use(trains=True, run_dir=run_dir)
-    loaded, injected = load_job(config, [*with_new_stage(overrides, new_stage), *back], faults, use)
+    overrides = [*with_new_stage(overrides, new_stage), *back]
+    watch = StartWatch([run_dir or Path(), config.parent], retry_seconds(given_settings(overrides)))
+    with refusing(OSError):
+        loaded, injected = watch.outlast(lambda: load_job(config, overrides, faults, use))
     run_and_exit(loaded, injected, run_dir, new=new)
 
 

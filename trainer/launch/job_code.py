@@ -45,7 +45,7 @@ def keep_script(script: Script) -> None:
     if not _has(snapshot.absolute(script.path)):
         snapshot.release()
         # An unreadable script is reported when it is run.
-        with suppress(OSError):
+        with raising_only_outages():
             snapshot.hold(user_files.of_script(script.path, script.module))
 
 
