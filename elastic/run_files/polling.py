@@ -29,18 +29,17 @@ class Changes:
         self._seconds = seconds
         self._versions: list[object] = []
         self._due_at = -math.inf
-        self._had_changed = False
 
     def are_likely(self) -> bool:
         """Return whether the caller should read the files now. This may block."""
         before = self._versions
         self._versions = [_version(path) for path in self._paths]
-        # File times are coarse, so a change may hide a second one that follows closely.
-        is_due = self._had_changed or time.monotonic() >= self._due_at
-        self._had_changed = self._versions != before
-        if not (is_due or self._had_changed):
+        has_changed = self._versions != before
+        if not has_changed and time.monotonic() < self._due_at:
             return False
-        self._due_at = time.monotonic() + self._seconds
+        # Only a coarse time shows a folder's change, so it may hide another that follows closely.
+        is_unsure = has_changed and any(map(os.path.isdir, self._paths))
+        self._due_at = time.monotonic() + (0.0 if is_unsure else self._seconds)
         return True
 
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -29,8 +30,9 @@ from everstep.elastic.run_files.steps import WrittenStep
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile
 
-QUIET_SECONDS = 15.0
-"""The longest time for which the cache of an NFS client may hide new lines from the output."""
+QUIET_SECONDS = {STEPS: math.inf, JOURNAL: 10.0, TRAINED: 30.0}
+"""The longest time for which the cache of an NFS client may hide new lines from the output. The
+steps are also read whenever the journal is."""
 KNOWN_BYTES = 64
 """The number of bytes at the end of a line by which the line is recognized. They suffice because
 they contain timestamps."""
@@ -148,7 +150,9 @@ class RunTail:
         lines = read_backward(run_dir / STEPS, WrittenStep)
         self._newest = next(((line.generation, line.step) for line in lines), (0, -1))
         self._trained = TrainedFile(run_dir)
-        self._changes = Changes([run_dir / it for it in (JOURNAL, STEPS, TRAINED)], QUIET_SECONDS)
+        self._changes = {
+            name: Changes([run_dir / name], seconds) for name, seconds in QUIET_SECONDS.items()
+        }
         self._delivering = threading.Lock()
         self._reached = 0, -1
         self.fired: set[int] = set()
@@ -160,27 +164,29 @@ class RunTail:
         return self._reached[1]
 
     def deliver_if_changed(self) -> None:
-        """Call `deliver`, but only rarely while the files look the same."""
-        if self._changes.are_likely():
-            self.deliver()
+        """Do as `deliver`, but only rarely open a file that looks the same."""
+        with self._delivering:
+            names = {name for name, changes in self._changes.items() if changes.are_likely()}
+            # An event must not overtake the steps before it.
+            self._deliver(names | {STEPS} if JOURNAL in names else names)
 
     def deliver(self) -> None:
         """Pass the new step lines and journal entries to the listener. Any thread may call this."""
         with self._delivering:
-            self._deliver()
+            self._deliver(self._changes)
 
-    def _deliver(self) -> None:
-        for step in self._steps.read():
+    def _deliver(self, names: Collection[str]) -> None:
+        for step in self._steps.read() if STEPS in names else ():
             if not self._is_old(step):
                 self._newest = step["generation"], step["step"]
                 self._reached = max(self._newest, self._reached)
                 self._listener(step)
-        for entry in self._journal.read():
+        for entry in self._journal.read() if JOURNAL in names else ():
             self._delivered.append(entry)
             if isinstance(entry, FaultInjectedEntry):
                 self.fired.add(entry.fault)
             self._listener(entry)
-        for notice in self._trained.read():
+        for notice in self._trained.read() if TRAINED in names else ():
             self._reached = max(self._reached, (notice.generation, notice.step))
             self._listener(notice)
 

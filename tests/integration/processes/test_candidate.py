@@ -25,6 +25,7 @@ from everstep.elastic.leader import candidate, last_resort, term
 from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import AwaitRefusal
+from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.protocol.keys import encode, key_of, leader_key, position_key
 from everstep.elastic.protocol.messages import (
     Adopt,
@@ -236,6 +237,7 @@ def test_a_controller_that_raises_leads_again_and_stops_no_rank(tmp_path, monkey
         return await asyncio.wait_for(leading, TIMEOUT_SECONDS)
 
     assert asyncio.run(main()) == Finish("interrupted", "enough")
+    assert flush_logs()
     log = tmp_path / "logs" / "errors.log"
     errors = [entry for entry in journal(tmp_path) if entry["event"] == "controller_error"]
     assert len(errors) <= 2

@@ -79,7 +79,7 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
     output_since,
     status_behind_shell,
 )
-from everstep.trainer.megatron_loop.worker.command_probe import bytes_written, stopped_processes
+from everstep.trainer.megatron_loop.worker.command_probe import stopped_processes
 from everstep.trainer.megatron_loop.worker.numa import cpus_near
 from everstep.trainer.megatron_loop.worker.nvlink import domain_of
 from everstep.trainer.megatron_loop.worker.pair_tester import PairTester
@@ -414,7 +414,7 @@ class Supervisor:
         """Report the signs that a command without hooks hangs, which the controller weighs."""
         if not (self._watch and self._rank and self._is_running and self._watch.is_due(now)):
             return
-        signs = self._watch.look(now, bytes_written(), stopped_processes(self._rank.pid))
+        signs = self._watch.look(now, end_of_output(), stopped_processes(self._rank.pid))
         if signs is not None:
             self._send(CommandWatched(self._assignment.plan.generation, self._spec.member, *signs))
 

@@ -110,7 +110,7 @@ def test_a_node_without_storage_gives_up_only_in_a_minority(node, agents, expect
     assert node.time_of(wait()) == expected
 
 
-@pytest.mark.parametrize(("is_calm", "looks"), [(True, 7), (False, 60)])
+@pytest.mark.parametrize(("is_calm", "looks"), [(True, 6), (False, 60)])
 def test_a_node_reads_the_folder_rarely_while_it_has_etcd(node, is_calm, looks):
     node.watch._look = Mock(wraps=node.watch._look)
     node.follow(60, is_calm=is_calm)

@@ -13,13 +13,13 @@ from everstep.elastic.run_files.threads import OptionalCalls
 def test_files_are_read_after_a_change_and_when_a_cache_may_hide_one(tmp_path, monkeypatch):
     clock = Mock(return_value=0)
     monkeypatch.setattr(polling, "time", Mock(monotonic=clock))
-    changes = polling.Changes([tmp_path / "file"], 10)
+    changes = polling.Changes([tmp_path / "requests"], 10)
 
     def looks():
         return [changes.are_likely() for _ in range(3)]
 
-    assert looks() == [True, True, False]
-    (tmp_path / "file").touch()
+    assert looks() == [True, False, False]
+    (tmp_path / "requests").mkdir()
     assert looks() == [True, True, False]
     clock.return_value = 10
     assert looks() == [True, False, False]
