@@ -22,8 +22,10 @@ from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 0.5
-LIST_SECONDS = 5.0
+REQUEST_SECONDS = 5.0
 """The longest time for which the cache of an NFS client may hide a request."""
+FAULT_SECONDS = 15.0
+"""The same for an injected fault."""
 
 
 @asynccontextmanager
@@ -33,15 +35,17 @@ async def relayed(run: RunSpec, store: Store, leads: Callable[[], bool]) -> Asyn
     Forwarding runs during the `with` block, but only while this process is the job's leader, which
     the function `leads` reports. Injected storage faults apply to this process in either case.
     """
-    changes = Changes([run.run_dir / requests.FOLDER, run.run_dir / FOLDER], LIST_SECONDS)
+    new_requests = Changes([run.run_dir / requests.FOLDER], REQUEST_SECONDS)
+    new_faults = Changes([run.run_dir / FOLDER], FAULT_SECONDS)
 
     def look() -> tuple[list[NewFault], list[tuple[Path, HandedIn]]]:
-        if not changes.are_likely():
-            return [], []
+        faults = [*take(run.run_dir)] if new_faults.are_likely() else []
+        if not new_requests.are_likely():
+            return faults, []
         # The job might be unable to delete requests from a folder that a colleague has made.
         with suppress(OSError):
             requests.make_folder(run.run_dir)
-        return [*take(run.run_dir)], requests.waiting(run.run_dir)
+        return faults, requests.waiting(run.run_dir)
 
     async def relay() -> None:
         while True:

@@ -58,7 +58,7 @@ def test_no_event_loop_waits_when_the_leader_and_a_rank_die_in_a_stall(tmp_path)
         job.trains(ticks=12)
         # Only the leader looks for requests.
         calls = job.storage.waits(since=began)
-        (leader,) = {call.pid for call in calls if "requests" in call.path}
+        (leader,) = {call.pid for call in calls if call.path.endswith(("requests", "injected"))}
         os.kill(leader, signal.SIGKILL)
         job.trains(ticks=30)
         os.kill(job.ticks(1)[-1].pid, signal.SIGKILL)
