@@ -46,7 +46,7 @@ def test_no_event_loop_waits_when_the_leader_and_a_rank_die_in_a_stall(tmp_path)
     with MountedJob(tmp_path, 3) as job:
         job.start()
         job.trains(ticks=10)
-        processes = [each for node in range(3) for each in job.processes(node)]
+        processes = [each for node in range(3) for each in job.processes(node)[0].children()]
         controllers = [each for each in processes if "controller" in each.cmdline()]
         workers = [each for each in processes if " worker" in " ".join(each.cmdline())]
         loops = {each.pid for each in (*controllers, *workers)}
