@@ -27,7 +27,6 @@ import sys
 import traceback
 from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import recv_handle
 from typing import Any, NoReturn
 
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
@@ -124,7 +123,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         os.setsid()
         if end_with(agent):
             connection.send(os.getpid())
-            output = recv_handle(connection)
+            output = _receive_output(connection)
             os.dup2(output, 1)
             os.dup2(output, 2)
             os.close(output)
@@ -137,6 +136,15 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         traceback.print_exc()
     finally:
         os._exit(status)
+
+
+def _receive_output(connection: Connection) -> int:
+    """Return the descriptor to which the worker is to print. Raises EOFError."""
+    with socket.socket(fileno=os.dup(connection.fileno())) as carrier:
+        descriptors = socket.recv_fds(carrier, 1, 1)[1]
+    if not descriptors:
+        raise EOFError
+    return descriptors[0]
 
 
 def _run(connection: Connection) -> int:

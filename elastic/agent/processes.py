@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from signal import SIGURG
 from typing import TypeAlias
@@ -29,6 +29,7 @@ from everstep.elastic.agent.storage_probe import StorageProbe
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux.spool import path_of
+from everstep.elastic.linux.starting import KILL_SECONDS
 from everstep.elastic.protocol.messages import (
     AgentMessage,
     StorageChecked,
@@ -159,6 +160,11 @@ class _Process:
         writable = select.poll()
         writable.register(self.connection, select.POLLOUT)
         return bool(writable.poll(0))
+
+
+def _reap_late(child: Child) -> None:
+    asyncio.get_running_loop().remove_reader(child.sentinel)
+    child.join()
 
 
 class NodeProcesses:
@@ -300,8 +306,12 @@ class NodeProcesses:
                 process.child.kill()
             # A process that is forked after this exits by itself.
             process.close()
+        deadline = time.monotonic() + KILL_SECONDS
         for child in children:
-            child.join()
+            if wait([child.sentinel], max(0.0, deadline - time.monotonic())):
+                child.join()
+            else:
+                loop.add_reader(child.sentinel, _reap_late, child)
         self._processes.clear()
 
     def _process_ids(self) -> Iterator[tuple[DeviceId, int]]:

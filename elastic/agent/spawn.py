@@ -26,7 +26,6 @@ import time
 from collections.abc import Callable
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import send_handle
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
@@ -63,7 +62,9 @@ class Child:
         self.sentinel = pidfd_open(self.pid)
         # If the process has already exited, its sentinel reveals that.
         with contextlib.suppress(OSError):
-            send_handle(connection, output, self.pid)
+            with socket.socket(fileno=os.dup(connection.fileno())) as carrier:
+                carrier.setblocking(True)  # A default timeout would change the connection too.
+                socket.send_fds(carrier, [b"\0"], [output])
             connection.send((main, arguments))
 
     def kill(self) -> None:
