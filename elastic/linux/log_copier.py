@@ -11,6 +11,7 @@ This file runs as a script, and imports only the standard library, to start in m
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import json
 import mmap
@@ -25,13 +26,14 @@ from contextlib import suppress
 from pathlib import Path
 
 POLL_SECONDS = 0.05
-PART_BYTES = 256 << 10
+RETRY_SECONDS = 1.0
+OUTAGES = (errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESHUTDOWN, errno.ESTALE)
 KEPT_BYTES = 2 << 20
 """How much of the copied output stays in a spool, for those who look for the cause of a failure."""
 STALL_SECONDS = 5.0
 MOST_STALLED_BYTES = 32 << 20
 """The most output that waits for a log whose present write has taken `STALL_SECONDS`."""
-MOST_BYTES = 512 << 20
+MOST_BYTES = 256 << 20
 """The most output that waits for a log that is only slower than its writers."""
 KNOWN_BYTES = 256
 MESSAGE_BYTES = 1 << 16
@@ -48,18 +50,17 @@ def open_to_append(path: Path) -> int:
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
 
 
-def write_all(descriptor: int, data: bytes) -> None:
-    """Write all of `data`, even if another process has made the stream non-blocking."""
-    rest = memoryview(data)
-    while rest:
-        try:
-            rest = rest[os.write(descriptor, rest) :]
-        except BlockingIOError:
-            select.select([], [descriptor], [])
+def free(spool: int, end: int) -> None:
+    """Free the memory of all that a spool holds before the position `end`."""
+    if end > 0:
+        ctypes.CDLL(None).fallocate(spool, PUNCH_HOLE, ctypes.c_int64(0), ctypes.c_int64(end))
 
 
 class _Stream:
     """A standard stream that the parent was started with, which other processes may share."""
+
+    part_bytes = select.PIPE_BUF
+    """A pipe keeps this much in one piece, and even a slow reader shows progress."""
 
     def __init__(self, parked: int) -> None:
         with socket.socket(fileno=parked) as holder:
@@ -67,10 +68,11 @@ class _Stream:
             rights = holder.recvmsg(1, socket.CMSG_LEN(4), socket.MSG_PEEK)[1]
         self._descriptor = int.from_bytes(rights[0][2], sys.byteorder)
 
-    def write(self, data: bytes) -> None:
-        # A pipe keeps each short line in one piece.
-        for line in data.splitlines(keepends=True):
-            write_all(self._descriptor, line)
+    def write(self, data: bytes) -> int:
+        with suppress(BlockingIOError):
+            return os.write(self._descriptor, data)
+        select.select([], [self._descriptor], [])
+        return 0
 
     def close(self) -> None:
         with suppress(OSError):
@@ -80,18 +82,20 @@ class _Stream:
 class _File:
     """A log, which is opened again after an error, and named once in the list `listed_in`."""
 
+    part_bytes = 256 << 10
+
     def __init__(self, path: Path, listed_in: str) -> None:
         self._path = path
         self._listed_in = listed_in
         self._descriptor: int | None = None
 
-    def write(self, data: bytes) -> None:
+    def write(self, data: bytes) -> int:
         try:
             if self._descriptor is None:
                 self._descriptor = open_to_append(self._path)
             if self._listed_in:
                 self._add_to_list(os.fstat(self._descriptor).st_size)
-            write_all(self._descriptor, data)
+            return os.write(self._descriptor, data)
         except OSError:
             self.close()
             raise
@@ -119,7 +123,7 @@ class _Copy:
         self._after = after
         self._thread: threading.Thread | None = None
         self._has_work = threading.Event()
-        self._has_ended = False
+        self._has_ended = threading.Event()
         self._writing_since: float | None = time.monotonic()
         self._lock = threading.Lock()
         self._position = os.lseek(spool, 0, os.SEEK_CUR)
@@ -139,14 +143,15 @@ class _Copy:
         elif not self._thread.is_alive():
             os.close(self._spool)
             return True
-        self._has_ended = must_end or not has_writers(self._spool)
+        if must_end or not has_writers(self._spool):
+            self._has_ended.set()
         since = self._writing_since
         is_stalled = since is not None and time.monotonic() - since > STALL_SECONDS
         with self._lock:
             size = os.fstat(self._spool).st_size
             self._skip_to(size - (MOST_STALLED_BYTES if is_stalled else MOST_BYTES))
             self._free_up_to(min(self._position, size) - KEPT_BYTES)
-            if self._has_ended or size != self._position:
+            if self._has_ended.is_set() or size != self._position:
                 self._has_work.set()
         return False
 
@@ -159,8 +164,7 @@ class _Copy:
     def _free_up_to(self, position: int) -> None:
         end = position - position % mmap.PAGESIZE
         if end > self._freed:
-            fallocate = ctypes.CDLL(None).fallocate
-            fallocate(self._spool, PUNCH_HOLE, ctypes.c_int64(0), ctypes.c_int64(end))
+            free(self._spool, end)
             self._freed = end
 
     def _run(self) -> None:
@@ -172,7 +176,7 @@ class _Copy:
         while not is_last:
             self._has_work.wait()
             self._has_work.clear()
-            is_last = self._has_ended
+            is_last = self._has_ended.is_set()
             while part := self._next_part():
                 self._write(part)
         if self._dropped:
@@ -187,8 +191,8 @@ class _Copy:
                 # A shell's `> /dev/stderr` empties the spool.
                 self._position = self._freed = 0
                 self._last_read = b""
-            part = os.pread(self._spool, PART_BYTES, self._position)
-            if len(part) == PART_BYTES:
+            part = os.pread(self._spool, self._log.part_bytes, self._position)
+            if len(part) == self._log.part_bytes:
                 part = part[: part.rfind(b"\n") + 1] or part
             self._position += len(part)
             self._last_read = (self._last_read + part[-KNOWN_BYTES:])[-KNOWN_BYTES:]
@@ -201,13 +205,25 @@ class _Copy:
             self._dropped = 0
         note = f"\n{DROPPED} {dropped} bytes of output here, which could not be written in time.\n"
         self._writing_since = time.monotonic()
-        try:
-            self._log.write(note.encode() + part if dropped else part)
-        except OSError:
-            with self._lock:
-                self._dropped += dropped + len(part)
+        unwritten = self._write_patiently(note.encode() + part if dropped else part)
+        with self._lock:
+            self._dropped += unwritten if unwritten <= len(part) else dropped + len(part)
         self._writing_since = None
         os.lseek(self._spool, position, os.SEEK_SET)
+
+    def _write_patiently(self, data: bytes) -> int:
+        """Outlast an outage while the spool has writers. Return the number of bytes left over."""
+        is_last_try = False
+        while True:
+            try:
+                data = data[self._log.write(data) :]
+            except OSError as error:
+                if is_last_try or error.errno not in OUTAGES:
+                    return len(data)
+                is_last_try = self._has_ended.wait(RETRY_SECONDS)
+            else:
+                if not data:
+                    return 0
 
 
 def has_writers(spool: int) -> bool:
@@ -224,6 +240,8 @@ def main() -> None:
     for name in "SIGHUP", "SIGINT", "SIGTERM", "SIGUSR1", "SIGUSR2":
         signal.signal(getattr(signal, name), signal.SIG_IGN)
     parent = socket.socket(fileno=0)
+    with suppress(OSError):
+        parent.send(b"ready")
     copies: dict[int, _Copy] = {}
     # The logs of one GPU are listed in order, and so are the entries of errors.log.
     newest: dict[str, threading.Event] = {}

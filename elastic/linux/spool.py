@@ -70,21 +70,22 @@ def name_of(descriptor: int) -> str:
 def spool_own_output() -> None:
     """Put spools before the standard output and error of this process, except for a terminal.
 
-    A pipe needs one too, since srun or `tee` stop reading while their own file hangs.
+    A pipe needs one too, since srun or `tee` stop reading while their own file hangs. If no
+    copier can be started, the streams stay as they are.
     """
     are_same = os.path.sameopenfile(1, 2)
     for numbers in [(1, 2)] if are_same else [(1,), (2,)]:
         if os.isatty(numbers[0]) or name_of(numbers[0]).startswith((NAME_PREFIX, os.devnull)):
             continue
         spool = _copier.add("", "", _parked(numbers[0]))
-        for number in numbers:
+        for number in numbers if _copier.is_running() else ():
             os.dup2(spool, number)
         os.close(spool)
 
 
-def flush_logs() -> bool:
+def flush_logs(patience: float = PATIENCE_SECONDS) -> bool:
     """Wait until the output so far is in the logs, and return False if they have stalled."""
-    return _copier.flush()
+    return _copier.flush(patience)
 
 
 @atexit.register
@@ -96,7 +97,7 @@ def finish_logs() -> None:
     for stream in filter(None, (sys.stdout, sys.stderr)):
         with suppress(OSError, ValueError):
             stream.flush()
-    if _copier.flush():
+    if _copier.flush(PATIENCE_SECONDS):
         _copier.finish()
 
 
@@ -153,6 +154,7 @@ class _Copier:
         self._unsent: list[_Spool] = []
         self._control: socket.socket | None = None
         self._thread: threading.Thread | None = None
+        self._has_tried = threading.Event()
         self._is_finishing = False
 
     def add(self, log: str, listed_in: str, *parked: int) -> int:
@@ -172,7 +174,11 @@ class _Copier:
             self._send()
         return writer
 
-    def flush(self) -> bool:
+    def is_running(self) -> bool:
+        """Wait for the first attempt to start a copier, and return whether one runs."""
+        return self._thread is not None and self._has_tried.wait() and self._control is not None
+
+    def flush(self, patience: float) -> bool:
         with self._lock:
             self._send()
             sizes = {number: spool.size for number, spool in self._spools.items()}
@@ -188,7 +194,7 @@ class _Copier:
                 positions = [spool.copied for spool in left]
                 if positions != before:
                     before = positions
-                    deadline = time.monotonic() + PATIENCE_SECONDS
+                    deadline = time.monotonic() + patience
                 if time.monotonic() > deadline:
                     for spool in left:
                         spool.stalled_at = spool.copied
@@ -229,8 +235,12 @@ class _Copier:
         while True:
             with suppress(OSError):
                 self._run_copier()
+            self._has_tried.set()
             if self._is_finishing:
                 return
+            with self._lock:
+                for spool in self._spools.values():
+                    log_copier.free(spool.reader, spool.size - log_copier.MOST_BYTES)
             time.sleep(RESTART_SECONDS)
 
     def _run_copier(self) -> None:
@@ -251,6 +261,8 @@ class _Copier:
                 self._unsent = list(self._spools.values())
                 self._send()
             with suppress(OSError):
+                if control.recv(log_copier.MESSAGE_BYTES):
+                    self._has_tried.set()
                 while finished := control.recv(log_copier.MESSAGE_BYTES):
                     with self._lock:
                         self._spools.pop(int(finished)).close()

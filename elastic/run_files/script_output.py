@@ -12,8 +12,10 @@ the output omits:
 
 from __future__ import annotations
 
+import os
 import queue
 import re
+import select
 import threading
 import time
 from collections import Counter
@@ -23,7 +25,7 @@ from pathlib import Path
 
 import msgspec
 
-from everstep.elastic.linux.log_copier import DROPPED, write_all
+from everstep.elastic.linux.log_copier import DROPPED
 from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.run_files.output import worker_list
 from everstep.elastic.run_files.tail import Tail
@@ -248,4 +250,9 @@ def write_lines(descriptor: int, text: str) -> None:
     """
     with suppress(OSError):
         for line in text.encode(errors="replace").splitlines(keepends=True):
-            write_all(descriptor, line)
+            rest = memoryview(line)
+            while rest:
+                try:
+                    rest = rest[os.write(descriptor, rest) :]
+                except BlockingIOError:
+                    select.select([], [descriptor], [])

@@ -52,6 +52,8 @@ START_SECONDS = 20.0
 OUTAGE_SECONDS = 600.0
 STOP_SECONDS = 5.0
 LARGEST_REQUEST_BYTES = 64 * 2**20
+ROOMY_BYTES = 2**29
+"""With less free space, a copy of the binary could take what the data needs."""
 KEPT_REVISIONS = 100_000
 LOG_TAIL_LINES = 5
 WATCH_SECONDS = 0.25
@@ -100,13 +102,13 @@ class PrivateEtcd:
         host: str = LOOPBACK,
         among: tuple[EtcdMembers, int] | None = None,
     ) -> None:
-        binary = find_etcd()
+        self._binary = find_etcd().absolute()
         # etcd reads these again for every connection.
         secrets = (among[0].certificate, among[0].key) if among else ()
         self._secrets = [_in_memory(path) for path in secrets]
         self._log = log
         self._data, self._lock = _claim_data(parent or _temporary_directory() or log.parent)
-        self._binary = _local_copy(binary, self._data)
+        self._copy = _local_copy(self._binary, self._data)
         self._spool = open_spool(log)
         self._among = among
         if among is None:
@@ -239,7 +241,8 @@ class PrivateEtcd:
             "auto-compaction-retention": str(KEPT_REVISIONS),
             "log-level": "warn",
         }
-        return [str(self._binary), *(f"--{name}={value}" for name, value in options.items())]
+        binary = self._copy if self._copy.exists() else self._binary
+        return [str(binary), *(f"--{name}={value}" for name, value in options.items())]
 
     def _spawn(self, notices: str, output: int) -> subprocess.Popen[bytes]:
         # etcd also reads options from ETCD_* variables, which are meant for another etcd.
@@ -274,13 +277,13 @@ def _in_memory(path: Path) -> int:
 
 def _local_copy(binary: Path, data: Path) -> Path:
     """Return the binary to run. The kernel reads a program's pages only when they are needed."""
-    binary = binary.absolute()
     if _is_local(binary.resolve()) or os.statvfs(data).f_flag & os.ST_NOEXEC:
         return binary
-    with binary.open("rb") as file:
-        is_script = file.read(2) == b"#!"
-    # A script may look for the real etcd beside itself.
-    return binary if is_script else Path(shutil.copy(binary, data))
+    with suppress(OSError), binary.open("rb") as file:
+        # A script may look for the real etcd beside itself.
+        if file.read(2) != b"#!" and shutil.disk_usage(data).free > ROOMY_BYTES:
+            return Path(shutil.copy(binary, data))
+    return binary
 
 
 def _is_local(path: Path) -> bool:

@@ -82,9 +82,25 @@ def test_a_shell_may_redirect_to_dev_stderr(tmp_path):
 
 @pytest.mark.parametrize("end", ["spool.PATIENCE_SECONDS = 0.1", "os.kill(os.getpid(), 9)"])
 def test_a_process_ends_while_nobody_reads_and_loses_no_line(end):
-    with spooled(f"print(-1, flush=True); spool.flush_logs()\n{NUMBERS}{end}") as process:
+    with spooled(NUMBERS + end) as process:
         process.wait(60)
-        assert [*map(int, process.stdout)] == [*range(-1, 5000)]
+        assert [*map(int, process.stdout)] == [*range(5000)]
+
+
+def test_an_immediate_exit_loses_nothing():
+    with spooled("os.write(1, b'last words'); os._exit(3)") as process:
+        assert process.stdout.read() == b"last words"
+
+
+def test_output_waits_for_room_on_a_full_disk(tmp_path):
+    log = tmp_path / "full.log"
+    log.symlink_to("/dev/full")
+    with os.fdopen(open_spool(log), "wb", buffering=0) as spool:
+        spool.write(b"kept\n")
+        assert not flush_logs(0.5)
+        log.unlink()
+        until(lambda: last_line(log) == "kept")
+    assert log.read_text() == "kept\n"
 
 
 def test_both_streams_are_complete_and_in_order_at_the_exit(tmp_path):
