@@ -122,7 +122,7 @@ from everstep.health.classify import Fenced
 from everstep.health.events import DeviceId, FaultKind, Scope
 from everstep.health.hardware import HardwareHealth
 from everstep.health.rules import NO_RULES, Rules
-from everstep.health.signals import HardwareSignal, is_bad_access
+from everstep.health.signals import HardwareSignal, Reading, is_bad_access
 
 
 class State(StrEnum):
@@ -238,6 +238,7 @@ class AgentMachine:
         self._progress = PendingProgress(node)
         self._report_is_due = False
         self._lost_fork_servers = 0
+        self._storage_hangs = False
         self.fault_has_fired = False
         self.stop: Stop | None = None
 
@@ -392,6 +393,7 @@ class AgentMachine:
                 at_once = self._progress.record_stall(event.stall)
                 return self._report_progress() if at_once else []
             case events.StorageNews(report):
+                self._storage_hangs = bool(report.what)
                 return self.notify(report)
             case events.AskedToLeave(at):
                 return self._drain(at)
@@ -520,6 +522,8 @@ class AgentMachine:
 
     def _unexcused(self, signals: Iterable[HardwareSignal]) -> tuple[HardwareSignal, ...]:
         """Leave out the XIDs of kernels that may have run on garbage from an aborted collective."""
+        if self._storage_hangs:
+            signals = map(_without_memory_pressure, signals)
         excused = {member.device for member in self._staying}
         return tuple(it for it in signals if not (it.device in excused and is_bad_access(it)))
 
@@ -646,3 +650,12 @@ class AgentMachine:
 
     def _send_to_ready(self, message: AgentMessage) -> Effect:
         return events.SendToWorkers(message, self.devices.ready)
+
+
+def _without_memory_pressure(signal: HardwareSignal) -> HardwareSignal:
+    """Zero that reading, as Linux counts the wait for an evicted page of a file as such."""
+    match signal:
+        case Reading("memory_pressure" as name):
+            return Reading(name, None, 0.0)
+        case _:
+            return signal
