@@ -52,7 +52,10 @@ _OF_CONNECTION: Final = re.compile(
     "|NCCL communicator was aborted|NCCL operation timed out|collective operation timeout"
     r"|Aborting process on rank \d+ due to timeout"
 )
-OF_TIMEOUT: Final = re.compile("timed out|timeout", re.IGNORECASE)
+OF_TIMEOUT: Final = re.compile(
+    r"Timed out waiting (\d+)ms|collective operation timeout(?:.*?Timeout\(ms\)=(\d+))?"
+)
+"""The timeouts of gloo's and NCCL's collectives, with their milliseconds."""
 OF_BACKEND: Final = re.compile(
     "DistBackendError(?!.*invalid (usage|argument))|watchdog thread terminated"
 )

@@ -122,6 +122,8 @@ class _Worker:
     held_at: float = -math.inf
     """When storage last held up this worker, or one that it may wait for."""
     is_span_held: bool = False
+    has_background_wait: bool = False
+    """Whether it has made progress while one of its threads waits for storage, as a logger may."""
     is_signaled: bool = False
     spans: dict[Activity, deque[Span]] = field(default_factory=dict)
     """The recent periods of each activity, except in a recovery and the first step after one."""
@@ -244,12 +246,25 @@ class Liveness:
         processes, on which a worker depends until it is ready.
         """
         held = []
-        for device in sorted(self.still()):
-            worker = self._workers[device]
+        still = self.still()
+        for device, worker in self._workers.items():
+            has_moved = worker.has_background_wait or device not in still
+            worker.has_background_wait = device in hanging and has_moved
+            if device not in still or (worker.has_background_wait and self._is_steady(worker)):
+                continue
             if device in hanging or (None in hanging and worker.newest is None):
                 self._hold(worker)
                 held.append(device)
         return held
+
+    def _is_steady(self, worker: _Worker) -> bool:
+        """Return whether a rank says that it is in a step, and neither reads nor uses its host."""
+        beat = worker.newest
+        if beat is None or self._attention - worker.heard_at > overdue_seconds(self._settings):
+            return False
+        is_idle = beat.current.activity is Activity.AWAITING_PLAN
+        is_reading = beat.waiting_seconds is None
+        return not (is_idle or is_reading or beat.current.cold or beat.patience_seconds)
 
     def hold_all(self) -> None:
         """Excuse all workers, because storage holds up one somewhere in the job."""

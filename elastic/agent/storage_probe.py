@@ -23,7 +23,7 @@ class StorageProbe:
     ) -> None:
         self._read = read
         self._looks = 0
-        self._sleeps: dict[int, int] = {}
+        self._waits: dict[int, FileWait] = {}
         self._waiting: set[DeviceId | None] = set()
 
     def look(
@@ -40,14 +40,19 @@ class StorageProbe:
             if device in still or device in self._waiting or self._looks % FULL_LOOK == 0
         }
         roots[None] = os.getpid()
-        before = self._sleeps
-        self._sleeps = {}
+        before = self._waits
+        self._waits = {}
         self._waiting = set()
         hanging: dict[DeviceId | None, str] = {}
         for owner, pid in roots.items():
             for wait in self._read(pid, workers.values()):
-                self._sleeps[wait.thread] = wait.sleeps
+                self._waits[wait.thread] = wait
                 self._waiting.add(owner)
-                if wait.thread in before and wait.sleeps - before[wait.thread] <= MOST_WAKEUPS:
+                if wait.thread in before and _is_same(before[wait.thread], wait):
                     hanging.setdefault(owner, wait.what)
         return hanging
+
+
+def _is_same(earlier: FileWait, wait: FileWait) -> bool:
+    has_advanced = (earlier.what, earlier.calls) != (wait.what, wait.calls)
+    return not has_advanced and wait.sleeps - earlier.sleeps <= MOST_WAKEUPS

@@ -165,7 +165,7 @@ class Job(ABC):
         """The latest generation that rolled back. Steps of earlier generations do not count."""
         self.failures = Failures()
         self.stalls = Stalls()
-        self.storage = StorageWaits(self.members, limits)
+        self.storage = StorageWaits(self._needed_nodes, limits)
         self.slow_user_code = SlowUserCode(limits, self.loop)
         self.anomalies = Anomalies(inputs.reruns)
 
@@ -593,6 +593,9 @@ class Job(ABC):
             bad_nodes=self.members.nodes_on(self.shape.bad_hosts),
             damaged_nodes=self.members.damaged_nodes(),
         )
+
+    def _needed_nodes(self) -> set[int]:
+        return {member.device.node for member in self.placed} or set(self.members.agents)
 
     def _without_storage(self) -> frozenset[DeviceId]:
         """Return the GPUs of the unused nodes whose storage alone hangs."""

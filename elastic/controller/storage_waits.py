@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Set
+from collections.abc import Callable, Set
 from typing import Final, NamedTuple
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.membership import Membership
 from everstep.elastic.protocol.messages import StorageChecked
 from everstep.elastic.protocol.topology import Member
 from everstep.health.policy import STORAGE_LOOKS, storage_look_seconds
 
 LEAST_SECONDS: Final = 5.0
 """The shortest time for which a report is believed."""
+FEW: Final = 0.1
+"""The largest share of nodes whose own mounts are suspected. Most pipeline stages read no data, so
+a server's outage shows on far less than all nodes."""
 
 
 class NodeWait(NamedTuple):
@@ -27,8 +29,8 @@ class NodeWait(NamedTuple):
 class StorageWaits:
     """The `nodes` whose storage hangs. Agents repeat that, so a new leader soon knows it too."""
 
-    def __init__(self, members: Membership, limits: HealthConfig) -> None:
-        self._members = members
+    def __init__(self, needed: Callable[[], Set[int]], limits: HealthConfig) -> None:
+        self._needed = needed
         self._valid_seconds = max(LEAST_SECONDS, STORAGE_LOOKS * storage_look_seconds(limits))
         self.nodes: dict[int, NodeWait] = {}
         self.moved_at = -math.inf
@@ -54,8 +56,12 @@ class StorageWaits:
 
     @property
     def is_widespread(self) -> bool:
-        """Whether storage hangs on most nodes, so that other nodes would fare no better."""
-        return 2 * len(self.nodes) > len(self._members.agents)
+        """Whether storage hangs on so many needed nodes that others would fare no better."""
+        if not self.nodes:
+            return False
+        needed = self._needed()
+        count = len(self.nodes.keys() & needed)
+        return count == len(needed) or count > max(1, FEW * len(needed))
 
     def held_among(self, workers: Set[Member]) -> list[Member]:
         """Return those of the `workers` that make no progress, and wait for storage."""

@@ -46,6 +46,8 @@ class FileWait(NamedTuple):
     thread: int
     what: str
     sleeps: int
+    calls: int = 0
+    """The number of reads and writes that it has finished."""
 
 
 def waits_below(pid: int, but: Collection[int] = (), proc: str = "/proc") -> Iterator[FileWait]:
@@ -58,7 +60,8 @@ def waits_below(pid: int, but: Collection[int] = (), proc: str = "/proc") -> Ite
     for thread, folder in zip(threads, folders, strict=True):
         what = _awaited(folder)
         if what and (sleeps := re.search(r"\nvoluntary\w+:\s*(\d+)", _read(f"{folder}/status"))):
-            yield FileWait(int(thread), what, int(sleeps[1]))
+            calls = sum(map(int, re.findall(r"sysc[rw]: (\d+)", _read(f"{folder}/io"))))
+            yield FileWait(int(thread), what, int(sleeps[1]), calls)
     for child in _children(pid, folders):
         if child not in but:
             yield from waits_below(child, but, proc)

@@ -104,7 +104,7 @@ class JobMetrics:
                 *self._checkpoints(now),
                 *self._time(now),
                 *self._trouble(),
-                *self._hung_storage(),
+                *self.hung_storage(),
                 *self._spikes(),
                 *self._devices(),
                 *self._protection(),
@@ -267,9 +267,10 @@ class JobMetrics:
         text = "Largest observed jump of a host's wall clock, in seconds."
         yield gauge("clock_skew_seconds", text, self._stats.clock_skew)
 
-    def _hung_storage(self) -> Iterator[Metric]:
+    def hung_storage(self) -> Iterator[Metric]:
+        """Yield the gauges of storage that hangs, which need none of the run's files."""
         hang = self._storage
-        text = "Number of nodes on which calls to a file system hang now."
+        text = "Number of nodes on which calls to a file system hang now. On the frozen loop, 0."
         yield gauge("storage_hanging_nodes", text, len(hang.nodes) if hang else 0)
         text = "Served, as 1, while storage hangs. The label names nodes, hosts and a file."
         yield gauges("storage_hangs", text, "line", {hang.reason: 1} if hang else {})

@@ -104,3 +104,9 @@ def test_worker_that_trains_is_rarely_looked_at_until_its_saver_hangs():
     probe = StorageProbe(lambda pid, _: [FileWait(8, "file", 0)] * (pid == 7))
     found = [GPU in probe.look({GPU: 7}, ()) for _ in range(FULL_LOOK + 2)]
     assert found == [False] * FULL_LOOK + [True, True]
+
+
+def test_slow_reads_that_finish_do_not_hang():
+    calls = itertools.count()
+    probe = StorageProbe(lambda pid, _: [FileWait(pid, "file", 0, next(calls))])
+    assert not any(probe.look({GPU: 7}, {GPU}) for _ in range(5))

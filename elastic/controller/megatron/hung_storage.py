@@ -2,8 +2,8 @@
 
 While storage holds up a worker that the job waits for, any other may be waiting for that one. So
 the controller keeps saying so, and each time all deadlines begin anew, on every node. One deadline
-takes their place: if no rank moves for the collective timeout, and the storage of most nodes works,
-the job goes on without the others. Where it hangs on most, nothing but waiting can help.
+takes their place: if no rank moves for the collective timeout, and only a few nodes are affected,
+the job goes on without them. With more, nothing but waiting can help.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class HungStorage:
         self.held_at = -math.inf
         """When the agents were last told that storage holds up the job."""
         self._alone_since: dict[int, float] = {}
-        self._was_widespread = False
+        self._moved_at = -math.inf
         self._noted: list[int] = []
         self._noted_at = -math.inf
         self._began_at = 0.0
@@ -44,8 +44,8 @@ class HungStorage:
         """Act on the reports. A command without hooks `may_be_training` whatever they say."""
         job = self._job
         # After a timeout, the ranks may be gone before the next tick.
-        has_timed_out = self._policy.evidence.take_timeout()
-        if not (is_tick or has_timed_out):
+        timeout = self._policy.evidence.take_timeout()
+        if not (is_tick or timeout):
             return []
         job.storage.expire(now)
         result = self._note(now)
@@ -54,12 +54,12 @@ class HungStorage:
             held = self._without_banned(held)
         if held or (not job.plans and job.storage.nodes and self._holds_start()):
             result += self._hold(now)
-        self._time_lone_nodes({it.device.node for it in held}, now, may_be_training)
-        # gloo keeps the time itself, and so does NCCL in a command without hooks.
-        is_over = self._is_overdue(now) or (has_timed_out and not self._was_widespread)
-        if is_over and self._alone_since:
-            result += self._replace(list(self._alone_since), now)
-        return result
+        alone = () if job.storage.is_widespread else sorted({it.device.node for it in held})
+        self._alone_since = {node: self._alone_since.get(node, now) for node in alone}
+        if may_be_training:
+            self._moved_at = now
+        nodes = self._nodes_to_replace(timeout, now)
+        return result + self._replace(nodes, now) if nodes else result
 
     def _holds_start(self) -> bool:
         storage = self._job.storage
@@ -84,19 +84,35 @@ class HungStorage:
                 job.quiescence.excuse(member)
         return [member for member in held if member in job.quiescence.awaited]
 
-    def _time_lone_nodes(self, holding: Collection[int], now: float, may_be_training: bool) -> None:
-        """Note since when the storage of each of a few nodes alone has held up all ranks."""
-        storage = self._job.storage
-        self._was_widespread = bool(holding) and (self._was_widespread or storage.is_widespread)
-        alone = [] if storage.is_widespread else sorted(holding)
-        moved_at = now if may_be_training else max(storage.moved_at, self._job.planned_at)
-        self._alone_since = {it: max(self._alone_since.get(it, now), moved_at) for it in alone}
+    def _nodes_to_replace(self, timeout: float, now: float) -> list[int]:
+        """Choose among the lone nodes. A collective may just have exceeded its `timeout`."""
+        if timeout:
+            # gloo keeps the time itself, and so does NCCL without hooks. Ours has begun later.
+            nodes = [node for node, since in self._alone_since.items() if now > since + timeout / 2]
+        else:
+            nodes = self._overdue(now)
+        if nodes and self._may_help(nodes, now):
+            return nodes
+        # A mount that never returns must not keep the job from its halt and its requeue.
+        return self._overdue(now - self._job.checkpoint_settings.timeout_seconds)
 
-    def _is_overdue(self, now: float) -> bool:
-        return any(
-            now - since >= self._job.storage.nodes[node].report.timeout_seconds
+    def _overdue(self, at: float) -> list[int]:
+        storage = self._job.storage
+        moved_at = max(self._moved_at, storage.moved_at, self._job.planned_at)
+        return [
+            node
             for node, since in self._alone_since.items()
-        )
+            if at >= max(since, moved_at) + storage.nodes[node].report.timeout_seconds
+        ]
+
+    def _may_help(self, nodes: Collection[int], now: float) -> bool:
+        """Return whether the job can spare these nodes, and has not just tried that with others."""
+        errors = (attempt.error for attempt in self._policy.record.attempts[-1:])
+        has_tried = any(error.kind is ErrorKind.STORAGE and error.devices for error in errors)
+        if has_tried and not self._job.has_trained:
+            return False
+        gpus = {device for device in self._job.members.devices if device.node in nodes}
+        return self._policy.can_spare(gpus, now)
 
     def _replace(self, nodes: Sequence[int], now: float) -> list[Effect]:
         job = self._job

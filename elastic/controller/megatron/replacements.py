@@ -56,7 +56,7 @@ class Replacements:
         if not seconds:
             self._since = None
             return None
-        # No other layout could start either while storage hangs on most nodes.
+        # No other layout could start either while storage hangs on many nodes.
         if self._since is None or (job.storage.is_widespread and job.ending is None):
             self._since = now
         waited = now - self._since

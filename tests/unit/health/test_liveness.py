@@ -511,7 +511,7 @@ def time_of_verdict(state: str, excuse: str = "", until: float = 0.0) -> float:
             return now
         if now <= until and excuse == "peer":
             liveness.hold_all()
-        elif now <= until and excuse:
+        elif 1 <= now <= until and excuse:  # The probe needs two looks.
             liveness.hold({FIRST if excuse == "own" else None})
     raise AssertionError("no verdict")
 
@@ -544,3 +544,12 @@ def test_no_deadline_is_learned_from_a_wait_for_storage() -> None:
     for tick in range(42):
         liveness.observe(heartbeat(waiting=tick / 4), tick / 4)
     assert liveness.stalled()
+
+
+def test_thread_that_hung_while_the_rank_trained_excuses_a_read_but_no_hung_step() -> None:
+    liveness = watch(FIRST)
+    for waiting in 0.1, 20.0:
+        asked(liveness, heartbeat(waiting=waiting))
+        assert not liveness.hold({FIRST})
+    asked(liveness, heartbeat(activity=Activity.DATA, own=20.0))
+    assert liveness.hold({FIRST})

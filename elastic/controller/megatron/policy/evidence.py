@@ -40,6 +40,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.health.error_causes import OF_TIMEOUT, ErrorCause, cause_in
 from everstep.health.events import DeviceId, FaultKind
+from everstep.health.heartbeat import DEFAULT_TIMEOUT_SECONDS
 
 MOST_SUSPECTS: Final = 256
 """An error on more GPUs than this points to none of them."""
@@ -90,7 +91,7 @@ class Evidence:
         self._devices: defaultdict[ErrorKind, set[DeviceId]] = defaultdict(set)
         self._fault_step: int | None = None
         self._has_aborted = False
-        self._has_timed_out = False
+        self._timeout = 0.0
 
     def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
         """Restore which exceptions the journal already has."""
@@ -111,8 +112,8 @@ class Evidence:
     def add(self, error: Error) -> None:
         """Record an error."""
         ends_plan = error.kind is ErrorKind.CONNECTION and not self._job.stops_at_once
-        if ends_plan and self._is_timeout_for_storage(error.text):
-            self._has_timed_out = True
+        if ends_plan and (timeout := self._timeout_for_storage(error.text)):
+            self._timeout = timeout
             text = f"a collective timed out while ranks waited for storage: {error.text}"
             error = Error(ErrorKind.STORAGE, text, error.at, error.member)
         is_symptom = _ROW[error.kind] > _ROW[ErrorKind.KILL]
@@ -129,14 +130,18 @@ class Evidence:
                 # Code that trips over an unfit snapshot may work well with the next one.
                 self.first = replace(error, is_in_load=True, bug_in=None)
 
-    def _is_timeout_for_storage(self, text: str) -> bool:
-        return bool(OF_TIMEOUT.search(text) and self._job.storage.held_among(self._job.placed))
+    def _timeout_for_storage(self, text: str) -> float:
+        """Return the timeout that a collective has exceeded while ranks awaited storage, or 0."""
+        found = OF_TIMEOUT.search(text)
+        if not found or not self._job.storage.held_among(self._job.placed):
+            return 0.0
+        return int(found[found.lastindex]) / 1000 if found.lastindex else DEFAULT_TIMEOUT_SECONDS
 
-    def take_timeout(self) -> bool:
-        """Return, once, whether a collective has timed out while ranks waited for storage."""
-        has_timed_out = self._has_timed_out
-        self._has_timed_out = False
-        return has_timed_out
+    def take_timeout(self) -> float:
+        """Return, once, the seconds after which a collective gave up waiting for storage, or 0."""
+        timeout = self._timeout
+        self._timeout = 0.0
+        return timeout
 
     def _is_in_load(self, error: Error) -> bool:
         """Return whether the ranks' progress shows that loading a snapshot has led to `error`."""
@@ -254,7 +259,7 @@ class Evidence:
             return False
         if kind_of(failed) in OF_SOFTWARE or self._follows_abort(failed):
             return True
-        if self._is_timeout_for_storage(failed.failure.crash or ""):
+        if self._timeout_for_storage(failed.failure.crash or ""):
             return True
         plan = self._job.plans.get(generation)
         if plan is None or step <= plan.resume_step:

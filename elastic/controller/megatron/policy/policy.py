@@ -310,7 +310,7 @@ class FailurePolicy:
         if self.decision is not None or job.ending is not None or job.members.draining:
             # Nodes that were told to stop have no time for it.
             self._test = None
-        elif job.storage.nodes:
+        elif job.storage.is_widespread:
             # A tester that waits for storage would make its node's links look broken.
             self._test = None
         elif self._test is None and self._needs_test(now):
@@ -364,6 +364,8 @@ class FailurePolicy:
             )
         )
         for node, error in verdict.bad_nodes.items():
+            if node in job.storage.nodes:
+                continue
             ban = Ban(
                 subject=Subject.GPUS,
                 source=Source.PAIR_TEST,

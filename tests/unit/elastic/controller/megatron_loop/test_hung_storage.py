@@ -109,12 +109,35 @@ def test_reports_of_a_silent_agent_expire(stage):
 
 @pytest.mark.parametrize(("others", "left"), [((), {0, 2}), (EVERY, {0, 1, 2})])
 def test_timeout_of_gloo_is_an_error_of_storage(stage, others, left):
-    hang(stage, 20, [1], others)
+    hang(stage, 3, EVERY)
+    hang(stage, 45, [1], others)
     time_out(stage)
     hang(stage, 3, [1], others)
     stage.answer()
     assert [it["kind"] for it in stage.entries("attempt_failed")] == ["storage"]
     assert nodes_of(stage) == left
+
+
+def test_short_wait_is_not_blamed_for_a_timeout(stage):
+    hang(stage, 2, [1])
+    time_out(stage)
+    hang(stage, 3, [1])
+    stage.answer()
+    assert nodes_of(stage) == set(EVERY)
+
+
+def test_needed_node_gets_the_jobs_whole_patience():
+    stage = MegatronStage(shape_of(fewest_replicas=3))
+    hang(stage, TIMEOUT + stage.checkpoints.timeout_seconds, [1])
+    assert not stage.sent(Quiesce)
+    hang(stage, 1, [1])
+    assert stage.sent(Quiesce)
+
+
+def test_nodes_that_read_nothing_do_not_make_an_outage_look_local():
+    stage = MegatronStage(shape_of(replicas=4), spares=6)
+    hang(stage, LONG, [0, 3])
+    assert not stage.sent(Quiesce)
 
 
 def test_spare_whose_storage_hangs_is_the_last_choice():
