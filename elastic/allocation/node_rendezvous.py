@@ -204,7 +204,8 @@ class StartFolder:
     def _fresh(self, directory: Path, nodes: int) -> dict[int, NodeInfo]:
         found, since = {}, server_time(self.path) - STALE_SECONDS
         for path in directory.glob("*.json"):
-            with raising_only_outages(), suppress(ValueError):
+            # Even healthy NFS has a stale handle for a card that was just replaced.
+            with suppress(OSError, ValueError):
                 if changed_at(path) > since and (node := int(path.stem)) < nodes:
                     found[node] = msgspec.json.decode(path.read_bytes(), type=NodeInfo)
         return found

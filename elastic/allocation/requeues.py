@@ -23,6 +23,8 @@ BAD_SECONDS = 86_400.0
 """The time after which a broken node may have been repaired, and gets another chance."""
 MAX_FRUITLESS = 3
 """The most requeues in a row of a job that saves nothing, on nodes that Slurm takes for healthy."""
+MAX_UNRECORDED = 20
+"""The most requeues in a row during which the run directory is too full for the record."""
 
 
 class RequeueRecord(msgspec.Struct, frozen=True):
@@ -42,6 +44,8 @@ class RequeueRecord(msgspec.Struct, frozen=True):
     """Its requeues to grow since the last one that gained something."""
     throughput: float = 0.0
     """Its throughput before the latest attempt, relative to its full size."""
+    restarts: int = 0
+    """Its SLURM_RESTART_COUNT when this record was stored."""
 
     def in_allocation(self, slurm_job: str, nodes: int, now: float) -> RequeueRecord:
         """Return what still holds in an allocation of this many nodes."""

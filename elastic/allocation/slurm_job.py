@@ -25,7 +25,7 @@ from everstep.elastic.allocation.time_limit import END_TIME, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.linux.file_systems import outage_in
+from everstep.elastic.linux.file_systems import check_answers, outage_in
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.run_files.bad_nodes import find_file, read_bad_nodes
@@ -102,6 +102,7 @@ class SlurmJob:
         self._environment = environment
         self._id = environment["SLURM_JOB_ID"]
         self._nodes = int(environment["SLURM_STEP_NUM_NODES"])
+        self._restarts = int(environment.get("SLURM_RESTART_COUNT", 0))
         self._run_dir = run_dir
         self._path = run_dir / "allocations" / "requeues.json"
         self._clock = JobClock(clocks, clocks.wall() - clocks.monotonic())
@@ -140,12 +141,22 @@ class SlurmJob:
         return record.in_allocation(self._id, self._nodes, self._clock.now())
 
     def _store(self, record: RequeueRecord, *, excuses_outage: bool = False) -> bool:
+        stamped = replace(record, restarts=self._restarts)
         try:
-            replace_file(self._path, msgspec.json.encode(record, order="deterministic"))
+            replace_file(self._path, msgspec.json.encode(stamped, order="deterministic"))
         except OSError as error:
             _log.warning("Cannot write %s: %s.", self._path, error.strerror)
-            return excuses_outage and outage_in(error) is not None
+            return excuses_outage and outage_in(error) is not None and self._has_tries(record)
         return True
+
+    def _has_tries(self, record: RequeueRecord) -> bool:
+        """Return whether to requeue without storing `record`, as Slurm counts the starts too."""
+        try:
+            check_answers(self._run_dir)
+        except OSError:
+            # The record is unreadable, and the count alone may be that of months of training.
+            return True
+        return self._restarts - record.restarts < requeues.MAX_UNRECORDED
 
     def note_broken(self, hosts: set[str]) -> None:
         """Remember nodes that have failed the rendezvous."""
@@ -161,7 +172,7 @@ class SlurmJob:
         record = before.with_health(health.broken, training, self._clock.now())
         if trains and stats.plan and stats.plan.throughput > record.throughput:
             record = replace(record, attempts=0)
-        if record != before:
+        if record != before or record.restarts != self._restarts:
             self._store(record)
         return stats, health
 
@@ -267,9 +278,7 @@ class SlurmJob:
     def count_unlucky_start(self) -> bool:
         """Return whether a start that has waited in vain for its storage gets another one."""
         record = requeues.after_allocation(self.record(), has_progressed=False, may_do_better=True)
-        if record is not None:
-            self._store(record)
-        return record is not None
+        return record is not None and (self._store(record) or self._has_tries(record))
 
     def requeue_now(self, changes: Sequence[str]) -> bool:
         """Requeue the job in the batch script's place, and return whether Slurm has agreed."""

@@ -6,8 +6,10 @@ Python runs no signal handler during such a call, so a thread ends the process i
 
 from __future__ import annotations
 
+import errno
 import math
 import os
+import re
 import select
 import signal
 import socket
@@ -71,6 +73,16 @@ class StartWatch:
         if Path(location).is_absolute() and Path(location) not in self._folders:
             self._folders.append(Path(location))
 
+    def outage_in(self, error: Exception) -> OSError | None:
+        """Return the outage behind `error`, unless that may be a broken or full local disk."""
+        outage = outage_in(error)
+        if outage is None or outage.errno not in (errno.EIO, errno.ENOSPC):
+            return outage
+        named = [Path(it) for it in re.findall(r"(?<![^\s'])/[^\s':]+", str(error))]
+        folders = [folder.absolute() for folder in self._folders]
+        is_ours = any(a.is_relative_to(b) or b.is_relative_to(a) for a in named for b in folders)
+        return outage if is_ours or not named else None
+
     def outlast(self, operation: Callable[[], T]) -> T:
         """Repeat `operation` during an outage. Raises its last error, or any other at once."""
         deadline = math.inf
@@ -82,7 +94,7 @@ class StartWatch:
                     self._check_folders()
                     return operation()
                 except (OSError, ValueError) as error:
-                    outage = outage_in(error)
+                    outage = self.outage_in(error)
                     if outage is None:
                         raise
                     is_news = deadline == math.inf
@@ -207,7 +219,10 @@ def _is_hang(looks: Sequence[dict[int, int]]) -> bool:
     """Judge the latest looks, each of which says how often the waiting threads have slept."""
     return any(
         sum(look.get(thread) == sleeps for look in looks) >= HANG_LOOKS
-        # Lustre wakes a waiting thread now and then.
-        or sum(thread in look for look in looks) >= 3 * HANG_LOOKS
+        # Lustre wakes a waiting thread now and then, but far less often than slow storage answers.
+        or (
+            sum(thread in look for look in looks) >= 3 * HANG_LOOKS
+            and sleeps - looks[0][thread] <= 2 * len(looks)
+        )
         for thread, sleeps in looks[-1].items()
     )

@@ -21,15 +21,20 @@ from everstep.elastic.linux.file_systems import outage_in
 from everstep.elastic.protocol.keys import AGENTS, job_prefix, leader_key
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 
-PASSWORD = "EVERSTEP_STORE_PASSWORD"
-"""The environment variable in which the launcher passes the store's password to its children."""
 CONNECT_SECONDS = 2.0
 ANSWER_SECONDS = 10.0
 LOOK_SECONDS = 1.0
+_CREDENTIALS = dict.fromkeys(("user", "password", "password_env"))
+_own_stores: dict[frozenset[str], StoreConfig] = {}
+
+
+def trust(store: StoreConfig) -> None:
+    """Use this process's own settings, and so its password, to ask at the same endpoints."""
+    _own_stores[frozenset(store.endpoints)] = store
 
 
 class JobAddress(msgspec.Struct, frozen=True):
-    """Where the etcd of one launch of a job is. It names credentials, but contains none."""
+    """Where the etcd of one launch of a job is. It has no user or password."""
 
     job: str
     store: str
@@ -44,8 +49,7 @@ class JobAddress(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, job: str, store: StoreConfig, lease_seconds: float) -> Self:
         """Return the address of a job, as yet without a `mark`."""
-        if store.password is not None:
-            store = store.model_copy(update={"password": None, "password_env": PASSWORD})
+        store = store.model_copy(update=_CREDENTIALS)
         return cls(job, store.model_dump_json(exclude_defaults=True), lease_seconds)
 
     def marked(self, key: str, value: str) -> Self:
@@ -78,8 +82,14 @@ class JobAddress(msgspec.Struct, frozen=True):
             time.sleep(LOOK_SECONDS)
         return False
 
+    def _settings(self) -> StoreConfig:
+        # Anyone may have written the address, so it must not choose which secret goes where.
+        found = StoreConfig.model_validate_json(self.store).model_copy(update=_CREDENTIALS)
+        own = _own_stores.get(frozenset(found.endpoints), found)
+        return own.model_copy(update={"prefix": found.prefix})
+
     async def _ask(self) -> set[int] | None:
-        config = StoreConfig.model_validate_json(self.store)
+        config = self._settings()
         # gRPC would keep trying a port that refuses it, and so delay the start after a dead job.
         if not await _any_listens(config.endpoints):
             return None

@@ -12,7 +12,6 @@ from everstep.trainer.cli.options import (
     FaultsFile,
     NewStage,
     Overrides,
-    load_job,
     path,
     refuse,
     refusing,
@@ -77,14 +76,15 @@ def run(
     """
     from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.early_settings import given_settings, retry_seconds
+    from everstep.trainer.launch.read_job import read_job
     from everstep.trainer.launch.written_job import Use
 
     back = [] if from_step is None else [f"checkpoint.from_step={from_step}"]
     use = Use(trains=True, run_dir=run_dir)
     overrides = [*with_new_stage(overrides, new_stage), *back]
     watch = StartWatch([run_dir or Path(), config.parent], retry_seconds(given_settings(overrides)))
-    with refusing(OSError):
-        loaded, injected = watch.outlast(lambda: load_job(config, overrides, faults, use))
+    with refusing(ValueError, OSError):
+        loaded, injected = watch.outlast(lambda: read_job(config, overrides, faults, use=use))
     run_and_exit(loaded, injected, run_dir, new=new)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from everstep.elastic.allocation.node_membership import NODES_LOST, End
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.run_files.threads import Threads
+from everstep.trainer.launch.exit_codes import REQUEUE
 
 STORAGE_SECONDS = 10.0
 """How long a node that wants a requeue waits for a file."""
@@ -26,11 +27,14 @@ def end_of_outage(why: str, slurm: SlurmJob | None) -> End:
     return End(NODES_LOST, f"failed: {why} The job {then}.", again=again)
 
 
-def tell_batch_script(end: End, changes: Sequence[str], slurm: SlurmJob | None) -> None:
-    """Write the end file, or else do the requeue that it would have asked for."""
+def tell_batch_script(end: End, changes: Sequence[str], slurm: SlurmJob | None) -> int:
+    """Write the end file, or else do the requeue that it would have asked for.
+
+    Returns the exit code, which is the last way to ask.
+    """
     path = os.environ.get(END_FILE)
     if not path:
-        return
+        return end.exit_code
     text = f"{end.exit_code:d} {'again' if end.again else ''}\n"
     if changes:
         text += f"{' '.join(changes)}\n"
@@ -39,6 +43,8 @@ def tell_batch_script(end: End, changes: Sequence[str], slurm: SlurmJob | None) 
         writing.result(STORAGE_SECONDS if end.again else None)
     except OSError:
         if end.again and slurm is not None and not slurm.requeue_now(changes):
-            # Without scontrol, as in a container, a file that is only slow is the last hope.
+            # Without scontrol, as in a container, a file that is only slow is worth the wait.
             with suppress(OSError):
                 writing.result(min(max(0.0, slurm.limit.left), 3600.0))
+            return REQUEUE
+    return end.exit_code

@@ -47,7 +47,7 @@ from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
-from everstep.elastic.linux.file_systems import has_hard_links, outage_in
+from everstep.elastic.linux.file_systems import has_hard_links
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import start_key
@@ -157,8 +157,8 @@ class Rendezvous:
         """Return the launch to join or to begin, and adopt the code and the facts that it has."""
         folder = folder or current_start(self._run_dir, self._allocation)
         if folder.read_or_raise(NodeMembership) is None:
-            if not has_hard_links(folder.path.parent):
-                raise NoHardLinks
+            # The first nodes always try, and so report a full quota before they read the script.
+            check_hard_links(self._run_dir, even_if_known=self._allocation.node < SERVERS)
         elif self._job is None:
             # Reading the job may run the user's script.
             join_allocation(self._run_dir)
@@ -409,11 +409,19 @@ class Rendezvous:
                 settings=xxh3_64_hexdigest(self._job.run.payload.encode()),
             )
         except (ValueError, OSError) as error:
-            if outage := outage_in(error):
+            if outage := self._watch.outage_in(error):
                 # That is no reason to refuse the job, or to blame this node.
                 raise outage from None
             self._info = replace(info, problem=str(error))
             self._job = None
+
+
+def check_hard_links(run_dir: Path, *, even_if_known: bool = False) -> None:
+    """Raise NoHardLinks or another OSError if nodes cannot meet in `run_dir`."""
+    # Thousands of nodes would queue for one directory, to learn what an earlier launch has shown.
+    is_known = (run_dir / "allocations/1/roll.json").exists()
+    if (even_if_known or not is_known) and not has_hard_links(run_dir / "allocations"):
+        raise NoHardLinks
 
 
 def job_file(folder: StartFolder, node: int) -> Path:

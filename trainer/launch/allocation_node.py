@@ -38,7 +38,7 @@ from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal, stop_signals
 from everstep.elastic.launch.start_watch import StartWatch
-from everstep.elastic.linux.file_systems import has_hard_links, outage_in, raising_only_outages
+from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
 from everstep.elastic.linux.spool import open_spool
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
@@ -51,7 +51,6 @@ from everstep.elastic.run_files.output import STDERR, STDOUT
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.tail import RunTail
-from everstep.elastic.store.job_address import PASSWORD
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import PrivateEtcd
@@ -61,11 +60,13 @@ from everstep.trainer.launch.allocation_meeting import (
     NoHardLinks,
     ReadJob,
     Rendezvous,
+    check_hard_links,
     etcd_members,
     job_file,
 )
-from everstep.trainer.launch.early_settings import export_password, retry_seconds
+from everstep.trainer.launch.early_settings import retry_seconds, trust_store
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+from everstep.trainer.launch.local import PASSWORD
 from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
@@ -171,20 +172,21 @@ class _Participant:
         with watch.watching():
             with suppress(OSError):
                 watch.seconds = retry_seconds(read_given())
-            export_password(watch.read(read_given))
+            trust_store(watch.read(read_given))
             # srun merges the output of all nodes.
             is_heard = not (allocation.is_slurm and allocation.node)
             if allocation.nodes > 1 and is_heard and (warning := overlay_warning(self._run_dir)):
                 watch.say(warning)
             if not allocation.is_numbered:
-                if not watch.outlast(partial(has_hard_links, self._run_dir / "allocations")):
-                    raise NoHardLinks
+                watch.outlast(partial(check_hard_links, self._run_dir))
                 numbers = NodeNumbers(allocation, self._run_dir)
                 found = watch.outlast(partial(numbers.wait, _say))
                 if isinstance(found, End):
                     return found
                 allocation = dataclasses.replace(allocation, node=found.node, is_numbered=True)
                 self._allocation = allocation
+                # A spare may have waited for days.
+                watch.outage = ""
                 held.enter_context(numbers.holding(found, partial(_exit_as_replaced, allocation)))
             if allocation.node:
                 own = self._run_dir / "logs" / f"agent{allocation.node}.log"
@@ -207,11 +209,10 @@ class _Participant:
             with suppress(OSError):  # srun may be gone.
                 line = f"{end.says}\n".encode(errors="replace")
                 os.write(self._stderr if tells else STDERR, line)
-        if ends_job:
-            tell_batch_script(end, changes, self._slurm)
+        code = tell_batch_script(end, changes, self._slurm) if ends_job else end.exit_code
         if ends_job and allocation.node and allocation.is_slurm:
             end_if_script_is_lost(os.environ, again=end.again, changes=changes)
-        return end.exit_code
+        return code
 
     def leave_for(self, error: OSError) -> int:
         """Report an error of the storage, and return the exit code."""
@@ -233,9 +234,7 @@ class _Participant:
         slurm = None if self._allocation.node else self._slurm
         end = end_of_outage(why, slurm)
         self._watch.say(end.says)
-        if slurm is not None:
-            tell_batch_script(end, [], slurm)
-        return end.exit_code
+        return tell_batch_script(end, [], slurm) if slurm else end.exit_code
 
     def participate(self, read_job: ReadJob) -> tuple[End, bool]:
         """Return the job's outcome, and whether this node must report it. Raises OSError."""

@@ -10,7 +10,7 @@ from pathlib import Path
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import SRUN_OPTIONS, SRUN_VARIABLES
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.launch.exit_codes import REQUEUE, ExitCode
 from everstep.trainer.launch.written_job import Use, load_for
 
 RETRIES = 3
@@ -46,8 +46,8 @@ trap : TERM USR1 USR2
 code=$? again= changes=
 if [ -s "$EVERSTEP_END_FILE" ]; then
   {{ read -r code again; read -r changes; }} < "$EVERSTEP_END_FILE"
-elif [ "$code" = {lost} ] && ! echo "$code again" > "$EVERSTEP_END_FILE"; then
-  # The nodes have waited in vain for the storage, and could not write that file either.
+elif [ "$code" = {requeue} ]; then
+  # The job could not write that file.
   again=yes
 elif [ "$code" != 0 ] && [ "$code" != {refused} ]; then
   # srun died, or all tasks were killed. Requeue at most {retries} times from the same checkpoint.
@@ -109,7 +109,7 @@ def batch_script(
         run_dir=shlex.quote(str(run_dir.absolute())),
         variables=" ".join(f"{name}={value}" for name, value in variables.items()),
         refused=int(ExitCode.REFUSED),
-        lost=int(ExitCode.UNDRAINED),
+        requeue=REQUEUE,
         retries=RETRIES,
         srun=" ".join(SRUN_OPTIONS),
         command=shlex.join(command),

@@ -8,8 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.launch.start_watch import StartWatch
-from everstep.elastic.store.job_address import PASSWORD
+from everstep.elastic.store.job_address import trust
 from everstep.trainer.config.file import ConfigError, overridden
 from everstep.trainer.config.megatron_defaults import CHECKPOINT
 from everstep.trainer.launch.job_file import JobFile
@@ -36,11 +37,10 @@ def retry_seconds(given: Mapping[str, Any]) -> float:
     return float(CHECKPOINT["timeout_seconds"])
 
 
-def export_password(given: Mapping[str, Any]) -> None:
-    """Let this process ask the running job's etcd, whose address lacks store.password."""
-    match given:
-        case {"store": {"password": str(password)}}:
-            os.environ[PASSWORD] = password
+def trust_store(given: Mapping[str, Any]) -> None:
+    """Let this process ask the running job's etcd, if that is the user's and has a password."""
+    with suppress(ValueError):
+        trust(StoreConfig.model_validate(given.get("store", {})))
 
 
 def read_with_code(watch: StartWatch, read: Callable[[], T]) -> T:

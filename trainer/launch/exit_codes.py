@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+REQUEUE = 75
+"""The code of a Slurm task that wants a requeue, but has neither the end file nor scontrol."""
+
 
 class ExitCode(IntEnum):
     """The exit code of a command."""

@@ -35,7 +35,7 @@ from everstep.elastic.run_files.run_dir import (
     reopen,
     write_missing,
 )
-from everstep.elastic.store.job_address import PASSWORD, runs_at
+from everstep.elastic.store.job_address import runs_at, trust
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdMissing
 from everstep.health.formatting import step_noun
@@ -47,6 +47,8 @@ from everstep.trainer.launch.resume import Resumable
 from everstep.trainer.script import snapshot
 from everstep.trainer.views.job_output import shown_job
 
+PASSWORD = "EVERSTEP_STORE_PASSWORD"
+"""The environment variable in which the launcher passes the store's password to its children."""
 REFUSALS = (OtherJob, NetworkRefused, EtcdMissing, StoreRefused, StoreUnavailable)
 """The errors that prevent a run with etcd from starting."""
 
@@ -69,6 +71,7 @@ def run_job(
         code = holding.enter_context(contextlib.ExitStack())
         code.callback(snapshot.release)
         watch = StartWatch([run_dir], config.checkpoint.timeout_seconds)
+        watch.also_needs(config.checkpoint.location)
         starting = holding.enter_context(contextlib.ExitStack())
         starting.enter_context(watch.watching())
         try:
@@ -88,6 +91,7 @@ def run_job(
             if existing is Existing.REPLACE:
                 clear_for_demo(run_dir)
             if run.checkpoint.is_on:
+                trust(config.store)
                 owner = _owner(run)
                 holding.callback(owner.remove)
                 watch.outlast(partial(owner.claim, print, runs_at))

@@ -24,7 +24,7 @@ from everstep.elastic.linux.file_systems import has_hard_links
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.output import STDOUT
-from everstep.elastic.store.job_address import JobAddress
+from everstep.elastic.store.job_address import JobAddress, trust
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
 from everstep.trainer.config.facts import relaunched
 from everstep.trainer.config.run import RunConfig
@@ -89,6 +89,7 @@ def run_controller(
     def launch(config: RunConfig) -> object:
         run = watch.read(partial(prepare, config, faults, run_dir, role)).run
         run = replace(run, file=started.shared) if joins else run
+        trust(config.store)
         run = replace(run, address=JobAddress.of(run.job, config.store, run.lease_seconds))
         run = with_launch_facts(run, os.environ)
         # A launcher shows the journal itself.

@@ -78,8 +78,12 @@ def test_nobody_waits_for_an_etcd_that_has_exited():
     assert time.monotonic() - began_at < job_address.ANSWER_SECONDS
 
 
-def test_address_has_no_password():
-    store = StoreConfig(endpoints=("127.0.0.1:1",), user="me", password="hunter2")
-    address = JobAddress.of("job", store, 1.0)
-    assert "hunter2" not in address.line()
-    assert StoreConfig.model_validate_json(address.store).password_env == job_address.PASSWORD
+def test_password_goes_only_to_the_askers_own_etcd(monkeypatch):
+    monkeypatch.setattr(job_address, "_own_stores", {})
+    own = StoreConfig(endpoints=("127.0.0.1:1",), user="me", password="hunter2")
+    job_address.trust(own)
+    address = JobAddress.of("job", own, 1.0)
+    assert "hunter2" not in address.line() and address._settings().password == own.password
+    other = StoreConfig(endpoints=("127.0.0.1:2",), user="them", password_env="TOKEN")
+    asked = JobAddress("job", other.model_dump_json(), 1.0)._settings()
+    assert (asked.user, asked.password, asked.password_env) == (None, None, None)

@@ -76,7 +76,8 @@ def test_other_ends(start, srun, state, expected):
 
 
 def test_start_that_gave_up_on_its_storage_is_requeued_without_an_end_file(start):
-    assert start("rm -r run; touch run; exit 5") == (5, True)
+    assert start("rm -r run; touch run; exit 75") == (75, True)
+    assert start("exit 5") == (5, False)
 
 
 def test_changes_are_made_after_the_requeue_has_signaled_the_script(start):

@@ -11,11 +11,11 @@ import psutil
 import pytest
 
 from everstep.elastic.allocation import node_rendezvous
-from everstep.elastic.allocation.slurm_job import SlurmJob
+from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.launch import start_watch
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.trainer.launch.allocation_exit import end_of_outage
+from everstep.trainer.launch.allocation_exit import end_of_outage, tell_batch_script
 from everstep.trainer.launch.early_settings import read_with_code
 from everstep.trainer.launch.preflight import overlay_warning
 
@@ -79,6 +79,29 @@ def test_requeues_end_if_they_can_be_counted(tmp_path):
     slurm = SlurmJob({"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_NODES": "1"}, tmp_path, HostClocks(""))
     slurm.can_requeue = True
     assert [end_of_outage("", slurm).again for _ in range(4)] == [True, True, True, False]
+
+
+@pytest.mark.parametrize(("restarts", "code"), [("19", 75), ("20", 5)])
+def test_exit_code_asks_for_some_requeues_if_nothing_else_can(
+    tmp_path, monkeypatch, restarts, code
+):
+    step = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_NODES": "1", "SLURM_RESTART_COUNT": restarts}
+    slurm = SlurmJob(step, tmp_path, HostClocks(""))
+    slurm.can_requeue = True
+    slurm.requeue_now = lambda _: False
+    monkeypatch.setenv(END_FILE, str(tmp_path / "allocations/end"))
+    assert tell_batch_script(end_of_outage("", slurm), [], slurm) == code
+
+
+@pytest.mark.parametrize(("wakeups", "hangs"), [(0, True), (1, True), (500, False)])
+def test_slow_storage_does_not_count_as_hung(wakeups, hangs):
+    assert start_watch._is_hang([{7: look * wakeups} for look in range(15)]) == hangs
+
+
+@pytest.mark.parametrize(("path", "is_outage"), [("/shared/run/x", True), ("/scratch", False)])
+def test_nodes_own_disk_is_not_waited_for(path, is_outage):
+    refusal = ValueError(f"Nothing can be written to {path} (Input/output error)")
+    assert bool(StartWatch([Path("/shared/run")], 1.0).outage_in(refusal)) == is_outage
 
 
 def test_only_a_directory_outside_a_containers_volumes_gets_a_warning(monkeypatch):
