@@ -39,7 +39,7 @@ from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import outlive_terminal, stop_signals
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
-from everstep.elastic.linux.spool import open_spool
+from everstep.elastic.linux.spool import flush_logs, open_spool
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.job_shape import LaunchedNodes
@@ -118,6 +118,7 @@ def _exit_as_replaced(allocation: Allocation) -> None:
     """Exit as if killed, since a drain or a save would act in the name of the successor."""
     with suppress(OSError):
         _say(f"{allocation.node_name} was silent, and has been replaced as node{allocation.node}.")
+    flush_logs(0.3)
     os._exit(ExitCode.UNDRAINED)
 
 
@@ -204,11 +205,13 @@ class _Participant:
         ends_job = tells and not isinstance(end, _NodeLeft)
         self._ignore_signals()
         end, changes = self._with_requeue(end) if ends_job else (end, [])
+        flush_logs()  # The outcome is the last line, even if stdout is another pipe.
         # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
         if tells or allocation.node or not allocation.is_slurm:
             with suppress(OSError):  # srun may be gone.
                 line = f"{end.says}\n".encode(errors="replace")
                 os.write(self._stderr if tells else STDERR, line)
+        flush_logs()  # A requeue ends the output.
         code = tell_batch_script(end, changes, self._slurm) if ends_job else end.exit_code
         if ends_job and allocation.node and allocation.is_slurm:
             end_if_script_is_lost(os.environ, again=end.again, changes=changes)
@@ -234,6 +237,7 @@ class _Participant:
         slurm = None if self._allocation.node else self._slurm
         end = end_of_outage(why, slurm)
         self._watch.say(end.says)
+        flush_logs()
         return tell_batch_script(end, [], slurm) if slurm else end.exit_code
 
     def participate(self, read_job: ReadJob) -> tuple[End, bool]:

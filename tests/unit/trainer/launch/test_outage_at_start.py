@@ -88,6 +88,7 @@ def test_exit_code_asks_for_some_requeues_if_nothing_else_can(
     step = {"SLURM_JOB_ID": "7", "SLURM_STEP_NUM_NODES": "1", "SLURM_RESTART_COUNT": restarts}
     slurm = SlurmJob(step, tmp_path, HostClocks(""))
     slurm.can_requeue = True
+    (tmp_path / "allocations").touch()
     slurm.requeue_now = lambda _: False
     monkeypatch.setenv(END_FILE, str(tmp_path / "allocations/end"))
     assert tell_batch_script(end_of_outage("", slurm), [], slurm) == code
