@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import threading
 import time
 from collections.abc import Callable, Sequence, Set
@@ -31,8 +32,6 @@ from everstep.elastic.store.port import Store
 LOOK_SECONDS = 1.0
 CALM_SECONDS = 10.0
 """The time between two reads of the run directory while the node gets its news from etcd."""
-FENCE_SECONDS = 30.0
-"""The longest silence of etcd that a node without the run directory trains through."""
 SUPERSEDED = End(
     NODES_LOST, "failed: The job has continued without this node's etcd.", meets_again=True
 )
@@ -93,10 +92,12 @@ class LaunchWatch:
         """Return whether the storage answers, and the launch's end if it has one."""
         folder = self._folder
         try:
-            names = {path.name for path in folder.path.iterdir()}
+            # NFS caches that a file is missing until its directory is opened.
+            os.close(os.open(folder.path, os.O_RDONLY))
+            has_end = (folder.path / "end.json").exists()
         except OSError:
             return False, None
-        end = folder.read(End) if "end.json" in names else None
+        end = folder.read(End) if has_end else None
         return True, end or (SUPERSEDED if folder.successor() else None)
 
     def close(self) -> None:
@@ -140,16 +141,15 @@ class LaunchWatch:
         """Wait until this node has lost both the run directory and etcd."""
         # Attempts are counted instead of time, since the whole job may have been suspended.
         attempts = 0
-        seconds = min(FENCE_SECONDS, self._silent_seconds / 2)
         while True:
-            if time.monotonic() < self._unanswered_since + LOOK_SECONDS or await self._answers(
-                store
-            ):
+            has_folder = time.monotonic() < self._unanswered_since + LOOK_SECONDS
+            if has_folder or await self._answers(store):
                 attempts = 0
                 await asyncio.sleep(LOOK_SECONDS)
                 continue
             attempts += 1
-            has_lasted = attempts * ATTEMPT_SECONDS >= seconds
+            # Any sooner, the reboot of a switch would cost all nodes their ranks.
+            has_lasted = attempts * ATTEMPT_SECONDS >= self._silent_seconds / 2
             if (has_lasted or await most_are_dead(self._members)) and self._lacks_folder:
                 return
 

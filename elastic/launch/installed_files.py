@@ -15,6 +15,10 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
+from everstep.elastic.run_files.threads import OptionalCalls
+
+SOURCE_SECONDS = 0.1
+"""The time after which an event loop's traceback or warning does without source lines."""
 LATE_IMPORTS = (
     "_suggestions",
     "ast",
@@ -33,16 +37,22 @@ def avoid_installed_files() -> None:
     for name in LATE_IMPORTS:
         with suppress(ImportError):
             import_module(name)
-    # Tracebacks and warnings read their source lines. Those of an event loop now do without.
     for name in "checkcache", "updatecache":
-        setattr(linecache, name, _only_outside_loops(getattr(linecache, name)))
+        setattr(linecache, name, _optional_in_loops(getattr(linecache, name)))
     if sys.version_info < (3, 11, 5):
         # These versions hold the GIL from vfork until the program is found and loaded.
         vars(subprocess)["_USE_VFORK"] = False
 
 
-def _only_outside_loops(read: Callable[..., object]) -> Callable[..., object]:
+def _optional_in_loops(read: Callable[..., object]) -> Callable[..., object]:
+    calls = OptionalCalls(SOURCE_SECONDS)
+
     def guarded(*args: Any, **kwargs: Any) -> object:
-        return [] if asyncio._get_running_loop() else read(*args, **kwargs)
+        if asyncio._get_running_loop() is None:
+            return read(*args, **kwargs)
+        # The error that is being shown may be that no thread can start.
+        with suppress(RuntimeError):
+            return calls.run(lambda: read(*args, **kwargs)) or []
+        return []
 
     return guarded

@@ -7,7 +7,7 @@ the candidate stands by again. `run` returns when the job has ended, whichever c
 An unexpected error ends only the term, as if the process had been killed. The candidate reports it,
 resigns, and stands again after a pause (`elastic.leader.last_resort`).
 
-A leader cannot act without the journal. If it cannot read that, it resigns in favor of a candidate
+A leader cannot act without the journal. If its storage hangs, it resigns in favor of a candidate
 whose storage may work, and stands again once its own answers.
 
 If the job has already ended when a term begins, the term only completes the run's files. A job
@@ -39,7 +39,9 @@ from everstep.elastic.protocol.journal.job import ControllerErrorEntry
 from everstep.elastic.protocol.keys import decode, error_key, job_prefix, position_key
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.journal import Recorder
+from everstep.elastic.run_files.lines import lines_backward
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
+from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
 from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import GuardFailed, LeaseLost, Store, StoreRefused
@@ -50,10 +52,8 @@ OpenRecorder = Callable[[Controller], Recorder]
 
 MOST_CHARACTERS = 8000
 """The length to which an error's message and traceback are cut for the store."""
-OPEN_SECONDS = 10.0
-"""The time that a new leader first allows for reading the run's files."""
-SOURCE_SECONDS = 0.5
-"""The time allowed for reading the source lines of a traceback."""
+OPEN_SECONDS = 5.0
+"""The time after which a new leader tests its storage, and the time allowed for that test."""
 
 _log = logging.getLogger(__name__)
 
@@ -109,7 +109,7 @@ class Candidate:
         self._troubles: dict[int, PodTrouble] = {}
         self._term: Term | None = None
         self._late_opening: asyncio.Future[Recorder] | None = None
-        self._open_seconds = OPEN_SECONDS
+        self._logs = logs
 
     def stop(self, request: StopRequested) -> None:
         """End the job now if this controller is the leader, or else as soon as it is elected."""
@@ -168,7 +168,7 @@ class Candidate:
                 controller=self._name,
                 raised_at=self._clock.now(),
                 error=line[:MOST_CHARACTERS],
-                traceback=(await _traceback_of(error))[-MOST_CHARACTERS:],
+                traceback="".join(traceback.format_exception(error))[-MOST_CHARACTERS:],
             )
             await self._store.put(error_key(self._job), encode_entry(entry), guard=guard)
             if not await self._record_alone(entry, leadership):
@@ -204,16 +204,15 @@ class Candidate:
         return False
 
     async def _open(self, open_files: Callable[[], Recorder]) -> Recorder:
-        """Read the run's files in a thread. Raises LeaseLost, to resign, if that takes too long."""
-        seconds = self._open_seconds
+        """Read the run's files in a thread. Raises LeaseLost, to resign, if the storage hangs."""
         opening = in_thread(open_files)
-        if not opening.done():
-            await asyncio.wait([opening], timeout=seconds)
-        if not opening.done():
-            self._late_opening = opening
-            # The storage may only be slow, or the journal long.
-            self._open_seconds *= 2
-            raise LeaseLost(f"It could not read the run directory within {seconds:g} s.")
+        probe = None
+        while not opening.done() and not (await asyncio.wait([opening], timeout=OPEN_SECONDS))[0]:
+            if probe is not None and not probe.done():
+                self._late_opening = opening
+                raise LeaseLost(f"The run directory has not answered for {OPEN_SECONDS:g} s.")
+            # The journal may only be long.
+            probe = in_thread(_read_last_lines, self._logs.parent) if self._logs else None
         return opening.result()
 
     async def _lead(self, leadership: Leadership) -> Finish:
@@ -290,9 +289,7 @@ class Candidate:
             self._term = None
 
 
-async def _traceback_of(error: Exception) -> str:
-    """Format an error, in a thread if possible, since an event loop reads no source lines."""
-    with suppress(TimeoutError, RuntimeError):
-        formatting = in_thread(traceback.format_exception, error)
-        return "".join(await asyncio.wait_for(formatting, SOURCE_SECONDS))
-    return "".join(traceback.format_exception(error))
+def _read_last_lines(run_dir: Path) -> None:
+    for name in JOURNAL, STEPS:
+        with suppress(OSError), (run_dir / name).open("rb") as file:
+            next(lines_backward(file), None)

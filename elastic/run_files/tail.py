@@ -30,7 +30,7 @@ from everstep.elastic.run_files.steps import WrittenStep
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile
 
-QUIET_SECONDS = {STEPS: math.inf, JOURNAL: 10.0, TRAINED: 30.0}
+QUIET_SECONDS = {STEPS: math.inf, JOURNAL: 10.0, TRAINED: 10.0}
 """The longest time for which the cache of an NFS client may hide new lines from the output. The
 steps are also read whenever the journal is."""
 KNOWN_BYTES = 64

@@ -28,7 +28,7 @@ def test_a_node_that_is_cut_off_kills_its_rank_and_rejoins(tmp_path, outage):
         rank = job.ticks(1)[-1].pid
         job.storage.cut_off(1)
         job.storage.set(outage, 1)
-        job.wait_for(lambda: has_ended(rank), seconds=50)
+        job.wait_for(lambda: has_ended(rank), seconds=100)
         job.trains(0, 2)
 
         known = len(job.files.entries("workers_ready"))

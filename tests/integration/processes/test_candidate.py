@@ -490,6 +490,7 @@ def test_a_leader_whose_storage_hangs_gives_way_to_another(tmp_path, monkeypatch
         return plain_read(run_dir)
 
     monkeypatch.setattr(journal_module, "read_brief_journal", read)
+    monkeypatch.setattr("everstep.elastic.leader.candidate._read_last_lines", read)
     monkeypatch.setattr("everstep.elastic.leader.candidate.OPEN_SECONDS", 0.01)
 
     async def main():

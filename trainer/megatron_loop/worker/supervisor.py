@@ -18,9 +18,11 @@ import pickle
 import select
 import signal
 import time
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Final, NamedTuple
 
 import msgspec
@@ -58,7 +60,7 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate, Update
-from everstep.elastic.run_files.threads import OptionalCalls
+from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
@@ -69,7 +71,12 @@ from everstep.trainer.burn_in.admission import accelerator_name, find_defect, in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import updated
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
-from everstep.trainer.megatron_loop.base.children import Child, end_orphans, exit_like_child
+from everstep.trainer.megatron_loop.base.children import (
+    WAIT_SECONDS,
+    Child,
+    end_orphans,
+    exit_like_child,
+)
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
@@ -135,7 +142,6 @@ class Supervisor:
         self._tester: PairTester | None = None
         self._dying: list[Child] = []
         """The killed testers, which the driver may hold for longer than heartbeats can wait."""
-        self._files = OptionalCalls(spec.health.heartbeat_timeout_seconds / 4)
         self._watch: CommandWatch | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(
@@ -279,28 +285,32 @@ class Supervisor:
                 self._assign()
                 return
         status = status_behind_shell(code) if self._config.script.wrapper else code
-        how = self._files.run(read_error, self._spec.error_file) or describe_exit(status)
-        ended = restarts.RankEnded(how, by_sigkill=status == -signal.SIGKILL)
-        output = output_since(self._output_begins) if -status in CRASH_SIGNALS else []
-        # Some crashes are recognized by a line of torch's source.
-        sources = OptionalCalls(self._spec.health.heartbeat_timeout_seconds / 4)
-        if output and (error := sources.run(fatal_network_error, status, output)):
+        ended = restarts.RankEnded(describe_exit(status), by_sigkill=status == -signal.SIGKILL)
+        if -status in CRASH_SIGNALS and (error := self._network_error(status)):
             ended = restarts.RankEnded(error, by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)
-        # The agent would take this error for the cause of a later failure.
-        with suppress(OSError):
-            self._files.run(self._spec.error_file.unlink)
+        taking = Threads().submit(_take_error, self._spec.error_file)
+        with suppress(TimeoutError):
+            raised = taking.result(WAIT_SECONDS)
+            if raised and not ended.by_network:
+                ended = restarts.RankEnded(raised, by_sigkill=ended.by_sigkill)
         self._end_orphans()
         self._decide(ended)
 
+    def _network_error(self, status: int) -> str:
+        """Return the network error behind a crash, or "". That may read torch's source."""
+        finding = Threads().submit(fatal_network_error, status, output_since(self._output_begins))
+        while wait([finding], WAIT_SECONDS).not_done:
+            self._beat()
+        return str(finding.result())
+
     def _end_orphans(self) -> None:
         """Kill what a rank has left, with heartbeats, since storage may hold a killed writer."""
+        end_orphans(but=self._children, while_waiting=self._beat)
 
-        def beat() -> None:
-            self._send(WorkerHeartbeat(self._log.heartbeat(time.monotonic())))
-
-        end_orphans(but=self._children, while_waiting=beat)
+    def _beat(self) -> None:
+        self._send(WorkerHeartbeat(self._log.heartbeat(time.monotonic())))
 
     def _decide(self, *events: restarts.Event) -> None:
         was_running, now = self._is_running, self._spec.clock.now()
@@ -487,6 +497,14 @@ class Supervisor:
     def _pass_signal_on(self, number: int, _: object) -> None:
         if self._rank is not None:
             os.kill(self._rank.pid, number)
+
+
+def _take_error(record: Path) -> str:
+    """Read and delete a rank's error, which the agent would take for a later failure's cause."""
+    raised = read_error(record)
+    with suppress(OSError):
+        record.unlink()
+    return raised
 
 
 def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:

@@ -81,15 +81,15 @@ def node(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("outage", [Node.stall, Node.fail])
-def test_a_node_without_storage_and_etcd_is_fenced_after_30_seconds(node, outage):
+def test_a_node_without_storage_and_etcd_is_fenced_before_others_can_meet(node, outage):
     outage(node)
-    assert 30 <= node.fenced_at(lambda _: True) <= 33
+    assert 75 <= node.fenced_at(lambda _: True) <= 78
 
 
-@pytest.mark.parametrize("silence", [0, 25])
+@pytest.mark.parametrize("silence", [0, 70])
 def test_a_stall_fences_nobody_even_if_etcd_often_pauses(node, silence):
     node.stall()
-    assert node.fenced_at(lambda now: now % 30 < silence) == math.inf
+    assert node.fenced_at(lambda now: now % 75 < silence) == math.inf
 
 
 def test_a_node_whose_storage_has_returned_is_not_fenced(node):

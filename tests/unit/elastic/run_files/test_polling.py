@@ -50,11 +50,11 @@ def test_optional_calls_are_skipped_while_one_hangs():
 
 
 TROUBLED_LOOP = """
-import asyncio, logging, sys, warnings
+import asyncio, logging, sys, threading, warnings
 from everstep.elastic.launch.installed_files import avoid_installed_files
 
 async def main():
-    sys.addaudithook(lambda event, given: event == "open" and print(given[0]))
+    sys.addaudithook(lambda event, given: event == "open" and threading.Event().wait())
     await asyncio.get_running_loop().getaddrinfo("127.0.0.1", 1)
     warnings.warn("a warning", source=main)
     try:
@@ -67,9 +67,10 @@ asyncio.run(main())
 """
 
 
-def test_an_event_loop_opens_no_file_for_addresses_warnings_and_tracebacks(tmp_path):
+def test_an_event_loop_resolves_warns_and_logs_errors_while_every_open_hangs(tmp_path):
     script = tmp_path / "loop.py"
     script.write_text(TROUBLED_LOOP)
-    ended = subprocess.run([sys.executable, script], capture_output=True, text=True, check=True)
-    assert ended.stdout == ""
+    ended = subprocess.run(
+        [sys.executable, script], capture_output=True, text=True, check=True, timeout=60
+    )
     assert "a warning" in ended.stderr and "line 10, in main" in ended.stderr
