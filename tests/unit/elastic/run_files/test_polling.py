@@ -5,9 +5,12 @@ import sys
 from threading import Event
 from unittest.mock import Mock
 
+from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.run_files import polling
 from everstep.elastic.run_files.lines import LineFile, open_file
+from everstep.elastic.run_files.ownership import is_ours
 from everstep.elastic.run_files.threads import OptionalCalls
+from everstep.elastic.run_files.trained import TrainedFile
 
 
 def test_files_are_read_after_a_change_and_when_a_cache_may_hide_one(tmp_path, monkeypatch):
@@ -37,6 +40,22 @@ def test_a_kept_file_is_reopened_only_once_it_is_deleted(tmp_path):
     path.unlink()
     lines.append(b"5\n")
     assert path.read_text() == "5\n"
+
+
+def test_the_newest_step_is_rewritten_in_place_until_a_script_takes_its_file(tmp_path):
+    def notice(loss):
+        return TrainedNotice(generation=1, step=1, loss=loss, grad_norm=1.0, learning_rate=0.1)
+
+    opener = Mock(wraps=open_file)
+    writer = TrainedFile(tmp_path)
+    for loss in 1.25, 1.0625, 1.0, 1.5:
+        writer.write(notice(loss), opener)
+        assert TrainedFile(tmp_path).read() == [notice(loss)]
+        assert is_ours(tmp_path, "trained.json")
+    assert opener.call_count == 1
+    (tmp_path / "trained.json").write_text("the script's")
+    writer.write(notice(2.0), opener)
+    assert (tmp_path / "trained.json").read_text() == "the script's"
 
 
 def test_optional_calls_are_skipped_while_one_hangs():
