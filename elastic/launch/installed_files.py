@@ -1,14 +1,12 @@
 """Keeps Python itself from making an event loop wait for the files of its installation.
 
-Those may be on shared storage, as may the working directory and the programs in PATH.
+Those may be on shared storage, as may the working directory.
 """
 
 from __future__ import annotations
 
 import asyncio
 import linecache
-import subprocess
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
@@ -39,9 +37,6 @@ def avoid_installed_files() -> None:
             import_module(name)
     for name in "checkcache", "updatecache":
         setattr(linecache, name, _optional_in_loops(getattr(linecache, name)))
-    if sys.version_info < (3, 11, 5):
-        # These versions hold the GIL from vfork until the program is found and loaded.
-        vars(subprocess)["_USE_VFORK"] = False
 
 
 def _optional_in_loops(read: Callable[..., object]) -> Callable[..., object]:

@@ -7,7 +7,9 @@ the journal's newest lines are read.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -83,8 +85,12 @@ class _Cached(msgspec.Struct, frozen=True):
 def read_brief_journal(run_dir: Path) -> BriefJournal:
     """Read a run's journal, which may be missing. Raises OSError."""
     path = run_dir / JOURNAL
+    # NFS caches a missing name until its directory is opened, and a size until its file is.
+    with suppress(OSError):
+        os.close(os.open(run_dir, os.O_RDONLY))
     try:
-        size = path.stat().st_size
+        with path.open("rb") as file:
+            size = os.fstat(file.fileno()).st_size
     except FileNotFoundError:
         return BriefJournal([], [], None)
     cache = cache_path(run_dir, "journal")

@@ -69,3 +69,5 @@ def test_no_event_loop_waits_when_the_leader_and_a_rank_die_in_a_stall(tmp_path)
         job.storage.heal()
         job.trains()
         assert [entry["device"][:5] for entry in job.files.entries("failure")] == ["node1"]
+        # The new leader's node may have cached that there is no journal.
+        assert len(job.files.entries("start")) == 1
