@@ -120,6 +120,8 @@ class ProcessPage:
                 feed.refresh()
             if leads and feed.has_read and feed.problem is None:
                 yield from feed.metrics.collect(self._now())
+            elif leads:
+                yield from feed.metrics.hung_storage()
         if self._agents:
             yield from agent_families([agent.stats() for agent in self._agents])
         if self._store is not None:

@@ -33,7 +33,9 @@ def test_a_scrape_starts_a_read_and_outlives_its_stall(tmp_path, monkeypatch):
         return lines.get()
 
     monkeypatch.setattr(page, "READ_SECONDS", 1e6)
-    feed = page.JobFeed(tmp_path, Mock(unread=read, collect=lambda _: ["counted"]))
+    feed = page.JobFeed(
+        tmp_path, Mock(unread=read, collect=lambda _: ["counted"], hung_storage=list)
+    )
     scrape = page.ProcessPage(float, bool, feed, leads=lambda: True).collect
     lines.put([])
     feed.start()
