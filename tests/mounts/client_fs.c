@@ -1,5 +1,5 @@
-/* client_fs FOLDER CONTROL: covers FOLDER with one node's view of it, which can fail as shared
- * storage does.
+/* client_fs FOLDER CONTROL [programs]: covers FOLDER with one node's view of it, which can fail as
+ * shared storage does. A folder of programs only stalls, and only for calls by name.
  *
  * CONTROL is a symbolic link whose target is a list of words, and may change at any time.
  * storage.py explains the words, and record.py reads the calls that this program prints.

@@ -8,7 +8,6 @@ import signal
 import sys
 import time
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import NamedTuple
 
 import psutil
@@ -30,6 +29,12 @@ class Tick(NamedTuple):
     pid: int
     step: int
     rank: int
+
+
+def read_ticks(folder, node):
+    path = folder / f"ticks{node}"
+    lines = path.read_text().splitlines() if path.exists() else []
+    return [Tick(*map(int, line.split())) for line in lines]
 
 
 class MountedJob(ExitStack):
@@ -90,6 +95,15 @@ class MountedJob(ExitStack):
         command = psutil.Process(self.running[node].process.pid)
         return [command, *command.children(recursive=True)]
 
+    def processes_with(self, text):
+        """The processes of all nodes that have this in their command line."""
+        found = []
+        for process in (each for node in self.running for each in self.processes(node)):
+            with suppress(psutil.NoSuchProcess):
+                if text in " ".join(process.cmdline()):
+                    found.append(process)
+        return found
+
     def lose(self, node):
         kill(self.processes(node))
         self.running.pop(node).process.wait()
@@ -109,9 +123,7 @@ class MountedJob(ExitStack):
             each.send_signal(signal.SIGCONT)
 
     def ticks(self, node):
-        path = Path(self.folder, f"ticks{node}")
-        lines = path.read_text().splitlines() if path.exists() else []
-        return [Tick(*map(int, line.split())) for line in lines]
+        return read_ticks(self.folder, node)
 
     def wait_for(self, happened, seconds=SECONDS):
         """What `happened` returns, once that is something. No node may exit before."""

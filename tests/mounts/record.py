@@ -20,12 +20,32 @@ class Call:
     path: str
 
 
-def read_calls(folder, node):
-    lines = _fields(folder / f"calls{node}.txt")
-    names = {(pid, tid): name for pid, tid, name in _fields(folder / "threads.txt")}
-    for at, waits, pid, tid, process, name, path in lines:
-        thread = names.get((pid, tid), "main" if pid == tid else "native")
-        yield Call(node, float(at), waits == "1", int(pid), int(tid), process, thread, name, path)
+class Record:
+    """Follows the files that the mounts of `nodes` and sitecustomize.py write in `folder`."""
+
+    def __init__(self, folder, nodes):
+        self._folder = folder
+        self._nodes = nodes
+        self._offsets = Counter()
+        self._names = {}
+        self._calls = []
+
+    def read(self):
+        # A thread notes its name before its first call, so the names are read last.
+        lines = [(node, *line) for node in self._nodes for line in self._news(f"calls{node}.txt")]
+        self._names |= {(pid, tid): name for pid, tid, name in self._news("threads.txt")}
+        for node, at, waits, pid, tid, process, name, path in lines:
+            thread = self._names.get((pid, tid), "main" if pid == tid else "native")
+            caller = int(pid), int(tid), process, thread
+            self._calls.append(Call(node, float(at), waits == "1", *caller, name, path))
+        return self._calls
+
+    def _news(self, name):
+        with (self._folder / name).open("a+b") as file:
+            file.seek(self._offsets[name])
+            lines = file.read().split(b"\n")[:-1]
+        self._offsets[name] += sum(len(line) + 1 for line in lines)
+        return [line.decode().split("\t") for line in lines]
 
 
 def describe(calls):
@@ -35,8 +55,3 @@ def describe(calls):
         for it in calls
     )
     return "\n".join(f"{count} x {line}" for line, count in sorted(counts.items()))
-
-
-def _fields(path):
-    *whole, _ = (path.read_text() if path.exists() else "").split("\n")
-    return [line.split("\t") for line in whole]

@@ -31,7 +31,7 @@ import pytest
 
 from everstep.elastic.faults.network import Loopback, PrivateNetwork
 from tests.e2e.torchrun.jobs import until
-from tests.mounts.record import read_calls
+from tests.mounts.record import Record
 
 HERE = Path(__file__).parent
 KEEPER = """
@@ -60,12 +60,11 @@ def require_mounts():
 class SharedStorage(ExitStack):
     """Mounts `shared` on `count` nodes, and keeps its own files in the new folder `local`.
 
-    `kind` has the words that always hold. The folders of `programs` are on the storage too, but
-    their open files never wait. With `has_network`, each node has an address of its own and can be
-    cut off, and the calling thread joins their switch.
+    `kind` has the words that always hold. With `has_network`, each node has an address of its own
+    and can be cut off, and the calling thread joins their switch.
     """
 
-    def __init__(self, shared, local, count, *, kind="nfs", programs=(), has_network=False):
+    def __init__(self, shared, local, count, *, kind="nfs", has_network=False):
         super().__init__()
         require_mounts()
         self.shared = shared
@@ -74,6 +73,8 @@ class SharedStorage(ExitStack):
         self._local = local
         self._kind = kind
         self._keepers = {}
+        self._daemons = self.enter_context(ExitStack())
+        self._record = Record(local, self.nodes)
         shared.mkdir(parents=True, exist_ok=True)
         local.mkdir()
         build = 'gcc -O1 -Wall -o client_fs "$0" $(pkg-config --cflags --libs fuse3)'
@@ -83,7 +84,7 @@ class SharedStorage(ExitStack):
             if has_network:
                 self.network = self.enter_context(closing(PrivateNetwork(self.nodes)))
             for node in self.nodes:
-                self._boot(node, programs)
+                self._boot(node)
         except BaseException:
             self.close()
             raise
@@ -111,6 +112,15 @@ class SharedStorage(ExitStack):
         self.callback(self.heal)
         return process
 
+    def add_programs(self, folders):
+        """Put these folders on the storage too. Their open files never wait.
+
+        A job starts much sooner if this comes after its imports.
+        """
+        for node in self.nodes:
+            for folder in folders:
+                self._mount(node, folder, "programs")
+
     def set(self, words, *nodes):
         """Change how the storage behaves on these nodes, or on all."""
         for node in nodes or self.nodes:
@@ -132,28 +142,25 @@ class SharedStorage(ExitStack):
 
     def calls(self, *nodes, since=0.0):
         """The recorded calls of these nodes or of all, `since` a `time.monotonic()`."""
-        found = (call for node in nodes or self.nodes for call in read_calls(self._local, node))
-        return [call for call in found if call.at >= since]
+        nodes = nodes or self.nodes
+        return [call for call in self._record.read() if call.at >= since and call.node in nodes]
 
     def waits(self, *nodes, since=0.0):
         return [call for call in self.calls(*nodes, since=since) if call.has_waited]
 
-    def _boot(self, node, programs):
-        daemons = self.enter_context(ExitStack())
+    def _boot(self, node):
         command = "unshare", "--mount", "sh", "-c", KEEPER
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         keeper = subprocess.Popen(command, start_new_session=True, **pipes)
         self._keepers[node] = self.enter_context(keeper)
         assert keeper.stdout.readline() == b"ready\n"
-        daemons.enter_context(self._mount(node, self.shared))
-        for folder in programs:
-            daemons.enter_context(self._mount(node, folder, "programs"))
+        self._mount(node, self.shared)
 
     def _mount(self, node, folder, *options):
         command = self._local / "client_fs", folder, self._local / f"words{node}", *options
         with (self._local / f"calls{node}.txt").open("a") as record:
             daemon = subprocess.Popen([*self.inside(node), *command], stdout=record)
+        self._daemons.enter_context(daemon)
         mounts = Path(f"/proc/{self._keepers[node].pid}/mounts")
         until(lambda: f" {folder} fuse" in mounts.read_text() or daemon.poll() is not None)
         assert daemon.poll() is None, f"{folder} could not be mounted"
-        return daemon

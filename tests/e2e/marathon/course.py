@@ -3,6 +3,7 @@
 It sees only what the script records, and what the cluster says.
 """
 
+import json
 import os
 import random
 import time
@@ -65,6 +66,9 @@ class Course:
         self.kept = START
         """A trouble that gives notice sets this to the iteration that the job must have saved."""
         self.lost_despite_notice = set()
+        self.dropped = set()
+        """Ranks that the job has gone on without, but that may yet wake and note a microbatch."""
+        self._late_passes = []
         self._begun = set()
         self._passes = Tail(job.passes)
         self._began = time.monotonic()
@@ -85,6 +89,7 @@ class Course:
         self.train_to(END)
         ending = self.until("the job's end", self.cluster.poll)
         self.say(f"The job has ended: {ending}")
+        self._remove_late_passes()
         return ending
 
     def say(self, text):
@@ -125,6 +130,9 @@ class Course:
 
     def _read_passes(self):
         for line in self._passes.read():
+            if line["pid"] in self.dropped:
+                self._late_passes.append(line)
+                continue
             self.iteration = max(self.iteration, line["iteration"])
             self._begun.add(line["iteration"])
             if line["is_training"] and line["iteration"] <= self.kept:
@@ -133,6 +141,12 @@ class Course:
             if line["ranks"] != self.ranks:
                 self.ranks = line["ranks"]
                 self.say(f"  Iteration {line['iteration']} runs on {self.ranks} of {NODES} GPUs.")
+
+    def _remove_late_passes(self):
+        """The oracle would take them for part of the last attempt at their iteration."""
+        lines = self.job.passes.read_text().splitlines(keepends=True)
+        kept = [line for line in lines if json.loads(line) not in self._late_passes]
+        self.job.passes.write_text("".join(kept))
 
     def _fail(self, reason):
         self.say(reason)

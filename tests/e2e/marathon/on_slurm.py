@@ -6,10 +6,9 @@ import time
 
 import psutil
 
+from everstep.elastic.run_files.tail import Tail
 from everstep.trainer.emulator.hardware import FOLDER, Hardware
-from tests.e2e.marathon.course import draw_schedule
 from tests.e2e.marathon.job import NODES
-from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save
 from tests.emulator import ROOT
 
 CLUSTER_NODES = NODES + 2
@@ -38,7 +37,9 @@ class BatchJob:
 
     def __init__(self, slurm, script, folder):
         self.slurm = slurm
-        self._hardware = folder / "hardware"
+        self.storage = slurm.storage
+        self._journal = folder / "runs/gpt/journal.jsonl"
+        self._hardware = slurm.folder / "hardware"
         slurm.environment[FOLDER] = str(self._hardware)
         self.number = slurm("sbatch", "--parsable", input=script, cwd=folder)
         self.fields = slurm.job(self.number)
@@ -62,6 +63,9 @@ class BatchJob:
     def logs(self):
         output = self._output.read_text(errors="replace") if self._output.exists() else ""
         return "\n".join([self.slurm("sinfo"), self.slurm("squeue"), output[-4000:]])
+
+    def follow_journal(self):
+        return Tail(self._journal, self._journal.stat().st_size)
 
     def hardware(self, node):
         return Hardware(self._hardware, f"n{node}")
@@ -92,11 +96,14 @@ def time_limit(course, _rng):
 
 
 def preempt(course, _rng):
+    submit_urgent_job(course.cluster)
+    _await_next_allocation(course)
+
+
+def submit_urgent_job(cluster):
     """A short job of a higher priority needs the same nodes."""
-    cluster = course.cluster
     nodes = f"--nodes={CLUSTER_NODES - len(cluster.in_repair)}"
     cluster.slurm("sbatch", "--partition=urgent", "--exclusive", nodes, "--wrap=true")
-    _await_next_allocation(course)
 
 
 def preempt_twice(course, rng):
@@ -145,7 +152,7 @@ def repair_node(course, rng):
 def kill_launcher(course, rng):
     """srun's task dies, on a node that stays healthy."""
     _make_growth_pay(course)
-    process = _any_rank(course, rng)
+    process = any_rank(course, rng)
     while process.parent().name() != "slurmstepd":
         process = process.parent()
     course.say(f"  Killed the task on {process.environ()['SLURMD_NODENAME']}.")
@@ -179,10 +186,14 @@ def _power_off(course, node):
 
 
 def _any_node(course, rng):
-    return int(_any_rank(course, rng).environ()["SLURMD_NODENAME"].removeprefix("n"))
+    return node_of(any_rank(course, rng))
 
 
-def _any_rank(course, rng):
+def node_of(process):
+    return int(process.environ()["SLURMD_NODENAME"].removeprefix("n"))
+
+
+def any_rank(course, rng):
     return psutil.Process(course.pids[rng.randrange(course.ranks)])
 
 
@@ -191,19 +202,3 @@ def _await_next_allocation(course):
     before = len(course.cluster.allocations)
     course.until("the next allocation", lambda: len(course.cluster.allocations) > before)
     course.kept = running
-
-
-KILLS = kill_rank, kill_rank_in_save
-ENDINGS = time_limit, preempt, preempt_twice
-NODE_EVENTS = lose_node, kill_gpu, break_link, repair_node, kill_launcher
-TROUBLES = {each.__name__: each for each in (*KILLS, *ENDINGS, *NODE_EVENTS)}
-
-
-def schedule(rng):
-    """Allocations end while the bits are still torchrun's, and while nodes are lacking."""
-    first, second = rng.sample(ENDINGS, 2)
-    # These come while nodes can be replaced, since the pair test needs three.
-    hardware = rng.sample([kill_gpu, break_link], 2)
-    later = [lose_node, second, repair_node]
-    later.insert(rng.randint(0, len(later)), kill_launcher)
-    return draw_schedule(rng, [first, *hardware, *later], KILLS)

@@ -18,15 +18,15 @@ from tests.e2e.marathon.job import Job, node_variables
 from tests.e2e.marathon.old_run import OldRun
 from tests.e2e.marathon.on_slurm import (
     CLUSTER_NODES,
-    TROUBLES,
     BatchJob,
     break_link,
-    schedule,
     script_of_the_manual,
 )
+from tests.e2e.marathon.slurm_schedule import TROUBLES, schedule
 from tests.e2e.marathon.stock import prepare
 from tests.e2e.slurm.conftest import slurm
 from tests.harm.oracle import SECRETS, no_harm
+from tests.mounts.storage import SharedStorage
 
 __all__ = ["slurm"]
 
@@ -45,6 +45,13 @@ def node_count():
     return CLUSTER_NODES
 
 
+@pytest.fixture
+def storage(tmp_path, tmp_path_factory):
+    local = tmp_path_factory.mktemp("local") / "mounts"
+    with SharedStorage(tmp_path, local, CLUSTER_NODES, has_network=True) as mounts:
+        yield mounts
+
+
 @pytest.mark.chaos
 def test_an_old_run_ends_like_torchrun_after_many_allocations(slurm, tmp_path):
     assert find_spec("nvidia_resiliency_ext"), how_to_install("nvrx")
@@ -56,6 +63,7 @@ def test_an_old_run_ends_like_torchrun_after_many_allocations(slurm, tmp_path):
     prepare(job)
     run = OldRun(tmp_path / "runs/gpt", "pretrain-recorded")
     slurm.environment |= node_variables() | SECRETS
+    slurm.environment |= slurm.storage.variables(slurm.environment)
     slurm.environment["PATH"] = f"{EVERSTEP.parent}:{os.environ['PATH']}"
     slurm.environment["ARGS"] = " ".join([*job.flags, ASYNCHRONOUS])
     with no_harm(job.folder, run.folder, *job.flags):

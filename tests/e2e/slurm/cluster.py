@@ -10,13 +10,14 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
+from everstep.elastic.faults.network import Loopback
 from tests.e2e.jobs.launcher import TOKEN, carriers
 from tests.e2e.torchrun.jobs import until
 from tests.integration.store.servers import free_ports
 
 SETTINGS = """
 ClusterName=test
-SlurmctldHost={host}(127.0.0.1)
+SlurmctldHost={host}({address})
 SlurmctldPort={port}
 AuthInfo=socket={folder}/munge.socket
 StateSaveLocation={folder}
@@ -36,14 +37,15 @@ KillWait=90
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 GresTypes=gpu
-NodeName=n[0-{last}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{ports}] CPUs=2 {gres}
+NodeName=n[0-{last}] NodeHostname={host} NodeAddr={addresses} Port=[{ports}] CPUs=2 {gres}
 PartitionName=main Nodes=ALL Default=YES
 PartitionName=urgent Nodes=ALL PriorityTier=2
 """
 
 
 class Slurm:
-    def __init__(self, folder):
+    def __init__(self, folder, storage):
+        self.storage = storage
         self.folder, self.token, self.daemons = folder, uuid.uuid4().hex, {}
         outer = {name: value for name, value in os.environ.items() if "SLURM" not in name}
         self.environment = outer | {"SLURM_CONF": str(folder / "slurm.conf"), TOKEN: self.token}
@@ -66,7 +68,8 @@ class Slurm:
 
     def boot(self, *nodes):
         for node in nodes:
-            self.start(f"n{node}", "slurmd", "-D", "-N", f"n{node}")
+            inside = self.storage.inside(node, self.folder) if self.storage else ()
+            self.start(f"n{node}", *inside, "slurmd", "-D", "-N", f"n{node}")
         until(lambda: all(self.state(node) in ("idle", "allocated") for node in nodes))
 
     def state(self, node):
@@ -140,10 +143,13 @@ def can_start():
 
 
 @contextmanager
-def local_slurm(folder, node_count, has_gpus):
+def local_slurm(folder, node_count, has_gpus, storage=None):
+    network = storage.network if storage else Loopback()
     port, *ports = map(str, free_ports(1 + node_count))
     settings = SETTINGS.format(
         host=socket.gethostname().partition(".")[0],
+        address=network.host,
+        addresses=",".join(map(network.address, range(node_count))),
         port=port,
         last=node_count - 1,
         ports=",".join(ports),
@@ -157,7 +163,7 @@ def local_slurm(folder, node_count, has_gpus):
     )
     (folder / "slurm.conf").write_text(settings)
     (folder / "munge.key-file").write_bytes(os.urandom(256))
-    slurm = Slurm(folder)
+    slurm = Slurm(folder, storage)
     try:
         files = ("socket", "key-file", "pid-file", "seed-file")
         slurm.start("munged", "munged", "-Ff", *(f"--{n}={folder}/munge.{n}" for n in files))
@@ -167,6 +173,8 @@ def local_slurm(folder, node_count, has_gpus):
         slurm.boot(*range(node_count))
         yield slurm
     finally:
+        if storage:
+            storage.heal()
         for node in (node for node in range(node_count) if f"n{node}" in slurm.daemons):
             slurm.lose(node)
         for daemon in slurm.daemons.values():

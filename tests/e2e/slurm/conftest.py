@@ -18,9 +18,15 @@ def node_count():
 
 
 @pytest.fixture
-def slurm(tmp_path_factory, has_gpus, node_count):
+def storage():
+    """A test module can override this with a `SharedStorage`, whose mounts the nodes then have."""
+    return None
+
+
+@pytest.fixture
+def slurm(tmp_path_factory, has_gpus, node_count, storage):
     if not can_start():
         give_up = pytest.fail if os.environ.get("CI") else pytest.skip
         give_up("needs root and make system-tools")
-    with local_slurm(tmp_path_factory.mktemp("slurm"), node_count, has_gpus) as cluster:
+    with local_slurm(tmp_path_factory.mktemp("slurm"), node_count, has_gpus, storage) as cluster:
         yield cluster
