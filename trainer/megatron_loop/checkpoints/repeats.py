@@ -8,7 +8,7 @@ from contextlib import suppress
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, tracked_iteration
 from everstep.trainer.megatron_loop.state.repeated_saves import (
     Seals,
-    is_partial,
+    partial_files,
     unlink_files,
 )
 from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
@@ -45,7 +45,7 @@ class Repeats:
             self._repeated = self._seals.iterations()
             tracked = tracked_iteration(self.location) or 0
             newer = (each for each in found if each > tracked)
-            self._left_behind = {it for it in newer if is_partial(folder_of(self.location, it))}
+            self._left_behind = {it for it in newer if partial_files(folder_of(self.location, it))}
 
     def save_begins(self, iteration: int, *, was_interrupted: bool = False) -> bool:
         """Prepare the directory if this save is a repeat, and return whether it is."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
@@ -79,7 +79,6 @@ class Saves:
         self._deadline: float | None = None
         self._writer = SaveWriter(assignment.config.checkpoint.location)
         self._repeats = Repeats(self._writer)
-        self._sealing: Future[None] | None = None
         self._folder = SaveFolder(self._writer.save, self._writer.check)
         loaded = assignment.plan.resume_step if assignment.plan.checkpoint else 0
         self._kept = KeptCheckpoints(self._writer.save, loaded, self._writer.check)
@@ -101,7 +100,6 @@ class Saves:
             self._displaced,
             is_saved=self._adopt,
             writer=self._writer,
-            written=self._seal,
         )
         hooks.attach(errors)
         hooks.attach(MostRecent(self._is_in_spike, self._most_recent), SaveQueue(), Savers())
@@ -196,16 +194,21 @@ class Saves:
     def close(self) -> None:
         """Wait until the controller has been told of all complete saves."""
         self._reporting.shutdown()
-        if self._sealing is not None:
-            self._watch.interruption.wait(self._sealing, seconds=TIDYING_SECONDS)
 
     def _take_over(self) -> None:
         """Become the only plan that writes checkpoints, before rank 0 judges or removes any."""
-        is_new = self._assignment.rank == 0 and self._writer.take_over()
-        if names := self._agree([self._writer.name] * is_new):
-            (self._writer.name,) = names
-            # A rank 0 that was dropped meanwhile still finds the ballots of that first vote.
-            self._agree(())
+        is_new = self._assignment.rank == 0 and not self._writer.is_present()
+        names = self._agree([self._writer.name] * is_new)
+        if not names:
+            return
+        (self._writer.name,) = names
+        # A rank 0 that was dropped while it waited for storage still finds the ballots of one vote.
+        # It never gets past two.
+        self._agree(())
+        if is_new:
+            self._writer.take_over()
+        self._agree(())
+        self._agree(())
         if is_new:
             self._repeats.look()
             if self._non_persistent is not None:
@@ -218,11 +221,6 @@ class Saves:
         if self._agree([CLEARED] * is_cleared) and repeats is not None:
             refresh_names(Path(repeats.location))
             refresh_names(folder_of(repeats.location, iteration))
-
-    def _seal(self, iteration: int, is_regular: bool) -> None:
-        repeats = self._repeats if is_regular else self._non_persistent
-        if repeats is not None and iteration in repeats:
-            self._sealing = in_background(partial(repeats.seal, iteration), "tidying")
 
     def _adopt(self, step: int) -> bool:
         """Return whether an earlier plan has saved `step`, and failed before it could say so.
@@ -251,8 +249,10 @@ class Saves:
         interval = _flag("save_retain_interval")
         if not interval or self._assignment.rank:
             # A fork may have a retention of its own.
-            is_repeat = step is not None and step + 1 in self._repeats
-            return 0 if is_repeat or self._is_retained(tracked) else tracked
+            if step is not None and step + 1 in self._repeats:
+                self._say(f"The checkpoint of iteration {tracked} stays until you delete it.")
+                return 0
+            return 0 if self._is_retained(tracked) else tracked
         if step is None:
             # Megatron would delete the last non-persistent iteration from --save itself.
             return 0
@@ -275,6 +275,8 @@ class Saves:
             # Megatron deletes non-persistent checkpoints before it saves the next.
             repeats = self._non_persistent
             return sys.maxsize if repeats is not None and repeats.is_newest() else count
+        if not assignment.config.megatron.bridge:
+            return count
         self._has_retention = True
         newest = newest or self.newest + 1
         return sys.maxsize if newest in self._repeats else self._kept.most_recent(count, newest)
@@ -338,6 +340,7 @@ class Saves:
     def _track(self, step: int) -> None:
         """Write only the tracker, since another save would overwrite a complete checkpoint."""
         with self._watch.during(Activity.SAVING):
+            self._take_over()
             if self._agree([SAVED] * (self._assignment.rank == 0 and self._folder.track(step))):
                 self._failed = None
                 self.unfinalized.append(step)
@@ -400,6 +403,8 @@ class Saves:
         self._link.send(
             Finalized(checkpoint, member, sum(sizes), blocked_seconds=blocked, replaces=steps)
         )
+        if step + 1 in self._repeats:
+            self._tidy(partial(self._repeats.seal, step + 1))
         self._tidy(remove_older)
 
     def _say(self, text: str) -> None:

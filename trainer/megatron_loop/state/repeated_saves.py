@@ -3,14 +3,14 @@
 A dropped node's open files are unlinked, so its late writes reach nothing, and `exclusive_files`
 stops its late opens. That leaves late deletions, writers that everstep does not reach, and mounts
 that upload a file by name when it is closed. So a repeat gets a *seal* in SAVE/everstep/repeated,
-which is empty at first, and then has a fingerprint of each file. The files' own CRCs would not show
-that a whole file was replaced.
+which is empty at first. A regular save then adds a fingerprint of each file, since the files' own
+CRCs would not show that a whole file was replaced.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -19,6 +19,7 @@ import msgspec
 from xxhash import xxh3_64
 
 from everstep.elastic.checkpoint.megatron_tracker import (
+    METADATA,
     folder_of,
     is_checkpoint_file,
     iterations,
@@ -26,9 +27,11 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
 )
 from everstep.trainer.megatron_loop.state.save_writer import refresh_names
-from everstep.trainer.model.megatron_checkpoints import TORCH, looks_whole, stored_at, verify
+from everstep.trainer.model.megatron_checkpoints import stored_at, verify
 
 SEALS: Final = "everstep/repeated"
+ZIP_START: Final = b"PK\x03\x04"
+ZIP_END: Final = b"PK\x05\x06"
 SAMPLE_BYTES: Final = 65536
 """A fingerprint covers this much of a file's start, middle and end, where its archive has CRCs."""
 
@@ -63,18 +66,30 @@ def clear_interrupted(save: str, *, is_first_rank: bool) -> None:
     """
     found = iterations(save)
     tracked = latest_iteration(save) or 0
-    for folder in (folder_of(save, each) for each in found if each > tracked):
+    for iteration in (each for each in found if each > tracked):
+        folder = folder_of(save, iteration)
         refresh_names(folder)
-        if is_first_rank and not folder.is_symlink() and is_partial(folder):
-            unlink_files(folder)
+        if is_first_rank and not folder.is_symlink() and (files := partial_files(folder)):
+            print(f"everstep: Removing {len(files)} partial file(s) from {folder}.", flush=True)
+            for path in files:
+                path.unlink(missing_ok=True)
+            Seals(save).save_begins(iteration, is_repeat=True)
 
 
-def is_partial(folder: Path) -> bool:
-    """Return whether its own files show that a save has begun, and not ended. Raises OSError."""
-    if not checkpoint_files(folder):
-        return False
-    stored = stored_at(folder)
-    return not looks_whole(folder) if stored.format == TORCH else not stored.is_complete
+def partial_files(folder: Path) -> list[Path]:
+    """Return the files that nothing can load, since their save has not ended. Raises OSError."""
+    if any("metadata" in it.name and it.suffix != ".tmp" for it in folder.iterdir()):
+        return []
+    files = checkpoint_files(folder)
+    return [it for it in files if it.suffix == ".distcp" or (it.suffix == ".pt" and _is_cut(it))]
+
+
+def _is_cut(archive: Path) -> bool:
+    """Return whether a file begins as those of `torch.save` do, but lacks their last record."""
+    with archive.open("rb") as file:
+        start = file.read(len(ZIP_START))
+        file.seek(max(0, file.seek(0, os.SEEK_END) - SAMPLE_BYTES))
+        return ZIP_START.startswith(start) and ZIP_END not in file.read()
 
 
 class Seals:
@@ -104,7 +119,9 @@ class Seals:
             self._write(iteration, {})
 
     def seal(self, iteration: int) -> None:
-        """Record the files of a repeat that is complete."""
+        """Record the files of a repeat that is complete, unless an earlier plan has."""
+        if self._read(iteration):
+            return
         folder = folder_of(self._checkpoints, iteration)
         # A script's wrapper may still edit the settings.
         paths = [it for it in checkpoint_files(folder) if it.suffix in ("", ".distcp", ".pt")]
@@ -114,17 +131,14 @@ class Seals:
         """Read the caller's share of a repeat's files in full, and return their problems."""
         folder = folder_of(self._checkpoints, iteration)
         refresh_names(folder)
-        shared = {path: _fingerprint(path) for path in checkpoint_files(folder) if is_share(path)}
-        damages = verify(stored_at(folder), is_share).damages
         sealed = {folder / name: each for name, each in self._read(iteration).items()}
-        # If all files are new, the user has saved this iteration again, perhaps under torchrun.
-        if any(_is_untouched(path, each) for path, each in sealed.items()):
-            for path in filter(is_share, sealed):
-                if path not in shared:
-                    damages.append(f"{path}: missing")
-                elif shared[path].digest != sealed[path].digest:
-                    damages.append(f"{path}: changed after the checkpoint was complete")
-        return damages
+        damages = list(_changes(sealed, is_share)) if _is_same_save(folder, sealed) else []
+        # A script's own *.pt need not be an archive.
+        for damage in verify(stored_at(folder), is_share).damages:
+            name = damage.removeprefix(f"{folder.parent}/").partition(": ")[0]
+            if is_checkpoint_file(name):
+                damages.append(damage)
+        return [f"{each} (if that is intended, remove {self._path(iteration)})" for each in damages]
 
     def _read(self, iteration: int) -> dict[str, _Fingerprint]:
         with suppress(FileNotFoundError, PermissionError, ValueError, msgspec.DecodeError):
@@ -148,6 +162,20 @@ def _fingerprint(path: Path) -> _Fingerprint:
             file.seek(start)
             digest.update(file.read(SAMPLE_BYTES))
     return _Fingerprint(digest.hexdigest(), found.st_mtime_ns)
+
+
+def _is_same_save(folder: Path, sealed: dict[Path, _Fingerprint]) -> bool:
+    """Return False if the iteration was saved again since its seal, perhaps under torchrun."""
+    witnesses = sealed.keys() & {folder / METADATA} or sealed.keys()
+    return any(_is_untouched(path, sealed[path]) for path in witnesses)
+
+
+def _changes(sealed: dict[Path, _Fingerprint], is_share: Callable[[Path], bool]) -> Iterator[str]:
+    for path in filter(is_share, sealed):
+        if not path.exists():
+            yield f"{path}: missing"
+        elif _fingerprint(path).digest != sealed[path].digest:
+            yield f"{path}: changed after the checkpoint was complete"
 
 
 def _is_untouched(path: Path, sealed: _Fingerprint) -> bool:

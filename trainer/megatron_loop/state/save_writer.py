@@ -30,21 +30,23 @@ class SaveWriter:
     save: str
     name: str = field(default_factory=lambda: uuid4().hex)
 
-    def take_over(self) -> bool:
-        """Try to replace all earlier writers. Return False if this one already has."""
+    def is_present(self) -> bool:
+        """Return whether this plan is known to be the latest that has taken over."""
+        with suppress(OSError):
+            return self._names()[-1:] == [self.name]
+        return False
+
+    def take_over(self) -> None:
+        """Try to replace all other writers. The caller must know that it has not been dropped."""
         path = Path(self.save, WRITERS)
         with suppress(OSError):
-            names = self._names()
-            if names[-1:] == [self.name]:
-                return False
-            earlier = [name for name in names[-MOST_WRITERS:] if name != self.name]
+            earlier = [name for name in self._names()[-MOST_WRITERS:] if name != self.name]
             path.parent.mkdir(parents=True, exist_ok=True)
             replace_tracker(path, "\n".join([*earlier, self.name, ""]).encode())
             # A rename that is already on its way then finds nothing to rename.
             for file in *Path(self.save).iterdir(), *path.parent.iterdir():
                 if _REPLACEMENT.fullmatch(file.name):
                     file.unlink(missing_ok=True)
-        return True
 
     def check(self) -> None:
         """Raise OSError if a later plan is known to have taken over."""

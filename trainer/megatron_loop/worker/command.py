@@ -50,6 +50,7 @@ from everstep.trainer.megatron_loop.worker.command_exits import (
 )
 from everstep.trainer.megatron_loop.worker.command_guard import (
     clear_partial_saves,
+    damage_to_repeat,
     why_not_to_start,
 )
 from everstep.trainer.megatron_loop.worker.command_resume import choose, share, shared
@@ -118,7 +119,10 @@ class _Command:
             added = self._choose_resume() if assignment.rank == 0 else shared(assignment)
             if added is None:
                 return None
-            if assignment.rank and assignment.plan.generation > 1:
+            if (
+                0 < assignment.rank == assignment.ranks_on_node[0]
+                and assignment.plan.generation > 1
+            ):
                 clear_partial_saves(assignment.config, is_first_rank=False)
             command += added
             self._pid = os.posix_spawnp(command[0], command, os.environ, setsigdef=_IGNORED_SIGNALS)
@@ -143,6 +147,7 @@ class _Command:
             refusal = (
                 "" if choice.arguments else why_not_to_start(config, run_dir, is_restart=is_restart)
             )
+            refusal = refusal or damage_to_repeat(config)
         except ModelRefused as error:
             last_line = str(error).strip().rpartition("\n")[2]
             problem = f"a failed check of whether the script resumes ({last_line})"

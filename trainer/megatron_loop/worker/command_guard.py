@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +24,7 @@ from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.megatron_loop.state.repeated_saves import clear_interrupted
+from everstep.trainer.megatron_loop.state.repeated_saves import Seals, clear_interrupted
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.script.plain_load import PlainLoad, on_command_line
 
@@ -32,6 +33,9 @@ _MAY_RESUME: Final = re.compile(
     r"|--(config|cfg)([-_](file|path|name))?(=|$)|.*\.(ya?ml|toml)$"
 )
 """An argument by which a script may resume, whatever Megatron's flags say."""
+VERIFYING_SECONDS: Final = 60.0
+"""After this time, further files are only checked for truncation. One process reads them all, and
+must not be taken for hung."""
 
 
 def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> str:
@@ -82,11 +86,31 @@ def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> s
 
 def clear_partial_saves(config: RunConfig, *, is_first_rank: bool) -> None:
     """Keep a restarted command from saving into files that a dropped node still has open."""
-    load = on_command_line(config.script.arguments)
-    save = config.megatron.plain_save or (load.save if load else None)
-    if save and not (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY):
+    if save := _save_of(config):
         with suppress(OSError):
             clear_interrupted(save, is_first_rank=is_first_rank)
+
+
+def damage_to_repeat(config: RunConfig) -> str:
+    """Return what is wrong with the newest checkpoint, if it has repeated an interrupted save.
+
+    Raises OSError.
+    """
+    save = _save_of(config)
+    repeated = Seals(save).iterations() if save else set()
+    if not repeated or (newest := _newest_in(save)) not in repeated:
+        return ""
+    deadline = time.monotonic() + VERIFYING_SECONDS
+    damages = Seals(save).damages(newest, lambda _: time.monotonic() < deadline)
+    return f"{damages[0]}. Set the tracker in {save} to an earlier checkpoint" if damages else ""
+
+
+def _save_of(config: RunConfig) -> str:
+    """Return the --save of a command that trains, or "" if that is not known."""
+    if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY):
+        return ""
+    load = on_command_line(config.script.arguments)
+    return config.megatron.plain_save or (load.save if load else "")
 
 
 def _has_saved_before(config: RunConfig, run_dir: Path, save: str) -> bool:

@@ -5,6 +5,7 @@ import json
 import os
 import select
 import signal
+import sys
 import threading
 from pathlib import Path
 
@@ -59,9 +60,12 @@ def raise_error():
 
 def kill_in_save():
     """The rank dies in the next save, once it has made a file."""
-    from megatron.core.dist_checkpointing.strategies import filesystem_async
-
-    filesystem._write_item = filesystem_async._write_item = kill
+    # Which package has the writer depends on Megatron's version.
+    writers = [
+        module for name, module in [*sys.modules.items()] if name.endswith(".filesystem_async")
+    ]
+    for module in filesystem, *writers:
+        module._write_item = kill
 
 
 def kill_in_test():

@@ -220,6 +220,17 @@ def test_the_retry_of_a_failed_save_is_no_repeat(job):
     assert job.save(10) == [10]
 
 
+def test_a_rank_0_that_was_dropped_as_its_save_began_does_not_take_over_again(job):
+    job.save(5)
+    dropped = job.saves
+    job.start()
+    job.begin(10)
+    dropped._agree = Mock(side_effect=[{dropped._writer.name}, ConnectionError])
+    with pytest.raises(ConnectionError):
+        dropped.begin(9)
+    assert job.saves._writer.is_present()
+
+
 def test_a_dropped_rank_0_changes_neither_checkpoints_nor_the_record(job):
     job.begin(5)
     dropped = job.saves

@@ -20,7 +20,10 @@ from everstep.trainer.megatron_loop.state.exclusive_files import exclusive_files
 from everstep.trainer.megatron_loop.state.repeated_saves import Seals
 from everstep.trainer.megatron_loop.state.save_folder import atomic_trackers
 from everstep.trainer.megatron_loop.state.save_writer import WRITERS, SaveWriter
-from everstep.trainer.megatron_loop.worker.command_guard import clear_partial_saves
+from everstep.trainer.megatron_loop.worker.command_guard import (
+    clear_partial_saves,
+    damage_to_repeat,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 SHARD = "__0_0.distcp"
@@ -29,7 +32,8 @@ LEGACY = "mp_rank_00/model_optim_rng.pt"
 
 def new_writer(save):
     writer = SaveWriter(str(save))
-    assert writer.take_over() and not writer.take_over()
+    writer.take_over()
+    assert writer.is_present()
     return writer
 
 
@@ -135,7 +139,8 @@ def test_the_present_plan_may_overwrite_files_whatever_became_of_the_record(fold
 def test_a_plan_that_a_dropped_one_has_displaced_takes_over_again(tmp_path):
     present = new_writer(tmp_path)
     new_writer(tmp_path)
-    assert present.take_over()
+    assert not present.is_present()
+    present.take_over()
     present.check()
 
 
@@ -177,6 +182,7 @@ def replace_with_a_sound_file(path):
 @pytest.mark.parametrize("name", [SHARD, LEGACY])
 @pytest.mark.parametrize("harm", [overwrite_a_piece, replace_with_a_sound_file, os.remove])
 def test_damage_to_a_repeat_is_found_before_the_load(folder, name, harm):
+    (folder / "mine.pt").write_bytes(pickle.dumps({}))
     repeat(folder)
     load(folder)
     harm(folder / name)
@@ -189,8 +195,7 @@ def test_damage_to_a_repeat_is_found_before_the_load(folder, name, harm):
 def test_a_repeat_that_torchrun_has_saved_anew_still_loads(folder):
     repeat(folder)
     save(folder, 2.0)
-    for path in contents(folder):
-        os.utime(path, (1, 1))
+    os.utime(folder / ".metadata", (1, 1))
     load(folder)
 
 
@@ -212,10 +217,25 @@ def test_a_command_without_hooks_loses_only_partial_saves_beyond_its_tracker(fol
         folder_of(folder.parent, 6) / "mp_rank_00", folder.parent / "iter_0000008/mp_rank_00"
     )
     (folder.parent / TRACKER).write_text("2")
+    for name in "mine.pt", "train_state.pt", "run_config.yaml":
+        (folder_of(folder.parent, 8) / name).write_bytes(pickle.dumps({}))
+    cut = shutil.copytree(folder_of(folder.parent, 8), folder_of(folder.parent, 9)) / LEGACY
+    os.truncate(cut, 1000)
     before = contents(folder.parent)
     config = Mock(megatron=Mock(plain_save=None, why_no_hooks=None))
     config.script.arguments = "--save", str(folder.parent), "--save-interval", "2"
     clear_partial_saves(config, is_first_rank=False)
     assert contents(folder.parent) == before
     clear_partial_saves(config, is_first_rank=True)
-    assert before.keys() - contents(folder.parent) == {folder / SHARD}
+    assert before.keys() - contents(folder.parent) == {folder / SHARD, cut}
+
+
+def test_a_command_without_hooks_does_not_start_from_a_damaged_repeat(folder):
+    config = Mock(megatron=Mock(plain_save=str(folder.parent), why_no_hooks=None))
+    config.script.arguments = ()
+    clear_partial_saves(config, is_first_rank=True)
+    save(folder)
+    (folder.parent / TRACKER).write_text("4")
+    assert not damage_to_repeat(config)
+    overwrite_a_piece(folder / SHARD)
+    assert "CRC-32" in damage_to_repeat(config)

@@ -33,7 +33,6 @@ class SaveErrors:
     save first calls `non_persistent_begins` with its iteration. `displaced` gets a save's step and
     the tracked iteration, and returns the iteration that retention may delete, or 0. A save
     writes nothing if its step `is_saved` already, or once another plan has replaced the `writer`.
-    `written` gets the iteration of each save that succeeds, and whether that is a regular one.
     """
 
     def __init__(
@@ -46,11 +45,8 @@ class SaveErrors:
         *,
         is_saved: Callable[[int], bool],
         writer: SaveWriter,
-        written: Callable[[int, bool], None],
     ) -> None:
         self._writer = writer
-        self._written = written
-        self._iteration = 0
         self._agree, self._failed, self._writing = agree, failed, writing
         self._non_persistent_begins, self._displaced = non_persistent_begins, displaced
         self._is_saved = is_saved
@@ -73,14 +69,13 @@ class SaveErrors:
                 call()
             return
         is_regular = not call.arguments.get("non_persistent_ckpt")
-        self._iteration = self._library.iteration(call)
-        self._step = self._iteration - 1 if is_regular else None
+        self._step = self._library.iteration(call) - 1 if is_regular else None
         self._is_scheduled = False
         if self._step is not None and self._is_saved(self._step):
             return
         if not is_regular:
             with self._writing():
-                self._non_persistent_begins(self._iteration)
+                self._non_persistent_begins(self._library.iteration(call))
         # An asynchronous save writes no tracker yet, and pickles `open` for its writer process.
         is_async = self._library.arguments().async_save
         with exclusive_archives(self._writer) if is_async else self._guarded_files(self._step):
@@ -89,8 +84,6 @@ class SaveErrors:
         if not is_written:
             # The strategy caches plans, and the ranks may have got differently far with them.
             (call.arguments.get("checkpointing_context") or {}).pop("save_strategy", None)
-        elif not self._is_scheduled:
-            self._written(self._iteration, is_regular)
 
     def schedule(self, call: Call) -> None:
         if self._write is None:
@@ -99,13 +92,10 @@ class SaveErrors:
         self._write.meet()
         request, step = call.arguments["async_request"], self._step
         parts = list(request.finalize_fns)
-        iteration = self._iteration
 
         def finalize() -> None:
             with self._guarded_files(step):
-                is_written = self._attempt(lambda: [part() for part in parts], lambda: step)
-            if is_written:
-                self._written(iteration, step is not None)
+                self._attempt(lambda: [part() for part in parts], lambda: step)
 
         request.finalize_fns[:] = [finalize]
         if request.async_fn is not None and hasattr(request, "_replace"):
