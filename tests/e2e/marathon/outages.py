@@ -21,7 +21,7 @@ def stall_all(course, _rng):
 def stall_leader(course, _rng):
     storage = course.cluster.storage
     storage.set("trace")
-    call = _next_call(course, "the leader's next step", "write", "/steps.jsonl")
+    call = _next_call(course, "the leader's look for requests", "opendir", "/gpt/requests")
     storage.heal()
     course.say(f"  The leader is on n{call.node}.")
     _ride_out_stall(course, call.node)
