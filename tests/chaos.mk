@@ -4,7 +4,7 @@
 MEGATRON_AREAS := recoveries guests shrinking state operations
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
 CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run conformance combinations \
-	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes simulation properties \
+	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes slurm mounts simulation properties \
 	own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
@@ -81,6 +81,12 @@ chaos-gpu-check:
 chaos-kubernetes: setup-all
 	$(call path,$(MEGATRON)) $(PYTEST) -m 'chaos or not chaos' tests/e2e/kubernetes
 
+chaos-slurm: $(MEGATRON) $(VENV)/packages/engine
+	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/slurm
+
+chaos-mounts: $(STAMP)
+	$(PYTEST) -m chaos tests/mounts
+
 chaos-simulation: $(STAMP)
 	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
 
@@ -108,10 +114,11 @@ chaos-own-loop-on-gpus: $(STAMP)
 chaos-own-loop-engine: conda-setup
 	$(call conda-pytest) -m chaos $(ENGINE_TESTS)
 
-# Weights, Slurm, torchrun and whatever else no other part names.
+# Weights, torchrun and whatever else no other part names.
 chaos-rest: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests \
-		$(addprefix --ignore ,tests/e2e/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/integration/processes)
+		$(addprefix --ignore ,tests/e2e/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
+		tests/mounts tests/integration/processes)
 	$(PYTEST) -m chaos tests/integration/processes
 
 # The suites of chaos-versions.
