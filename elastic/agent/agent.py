@@ -45,6 +45,7 @@ from everstep.elastic.agent.spawn import Spawner
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, fires_once
 from everstep.elastic.faults.storage import StorageFaults
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.keys import (
     agent_key,
     decode,
@@ -69,7 +70,6 @@ from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of
 from everstep.elastic.rendezvous.server import RendezvousServer
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
-from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
     AlreadyExists,

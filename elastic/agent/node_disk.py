@@ -18,9 +18,9 @@ from everstep.elastic.checkpoint.node_directory import (
 )
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.checkpoint.served_files import FileServer
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.messages import RemoveOld
 from everstep.elastic.run_files.own_errors import ErrorLog
-from everstep.elastic.run_files.threads import Threads
 from everstep.health.formatting import duration
 
 LIST_SECONDS = 10.0

@@ -30,6 +30,7 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.starting import KILL_SECONDS
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.messages import (
     AgentMessage,
     StorageChecked,
@@ -42,7 +43,6 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.output import open_worker_log
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.redaction import redacted, with_redacted_errors
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.health.classify import HeartbeatLost, ProcessExited
 from everstep.health.events import DeviceId

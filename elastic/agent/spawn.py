@@ -33,8 +33,8 @@ from everstep.elastic.agent.events import ForkServerEnded, Notice
 from everstep.elastic.linux.spool import last_line, open_spool, path_of
 from everstep.elastic.linux.starting import KILL_SECONDS, started
 from everstep.elastic.linux.system_calls import adopt_orphans, pidfd_open
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.run_files.output import open_log
-from everstep.elastic.run_files.threads import in_thread
 from everstep.health.classify import describe_exit
 
 SHORT_LIFE_SECONDS = 60.0

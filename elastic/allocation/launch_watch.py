@@ -22,10 +22,10 @@ from typing import Any
 
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeInfo, has_majority
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import AGENTS, agent_key, job_prefix, leader_key, start_key
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.polling import Changes
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.etcd_client import ATTEMPT_SECONDS
 from everstep.elastic.store.port import Store
 

@@ -53,10 +53,10 @@ from everstep.elastic.launch.stored_job import (
     request_stop,
 )
 from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.keys import encode, key_of, start_key
 from everstep.elastic.protocol.messages import Stop, StopRequested, StoreMessage
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
-from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.store.port import AlreadyExists, Store
 from everstep.elastic.store.private_etcd import EtcdFailed, PrivateEtcd
 

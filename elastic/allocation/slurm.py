@@ -28,9 +28,9 @@ from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.controller.takeover import read_snapshot
 from everstep.elastic.launch.kube_nodes import drain_requests
 from everstep.elastic.launch.stored_job import is_leader
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import DrainRequested, DrainSource
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.port import Store
 from everstep.health.node_signals import NodeState
 

@@ -14,11 +14,11 @@ from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, is_leader, is_stopped_by_user, request_stop
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import encode, key_of, stop_key
 from everstep.elastic.protocol.messages import StopRequested
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.run_files.run_dir import JOURNAL
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.port import AlreadyExists, Store
 
 LOOK_SECONDS = 5.0

@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 
 from everstep.elastic.allocation import slurm
-from everstep.elastic.run_files.threads import in_thread
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.store.job_clock import HostClocks
 
 END_TIME = "SLURM_JOB_END_TIME"

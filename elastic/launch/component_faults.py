@@ -31,10 +31,10 @@ from everstep.elastic.faults.schema import (
     NodeTarget,
 )
 from everstep.elastic.launch.process_keeper import ProcessKeeper
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import agent_key, decode, encode, key_of, leader_key
 from everstep.elastic.protocol.messages import AgentRecord, ComponentFault
 from everstep.elastic.run_files.tail import RunTail
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Store
 from everstep.elastic.store.private_etcd import PrivateEtcd

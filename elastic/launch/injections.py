@@ -13,11 +13,11 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.launch import requests
 from everstep.elastic.launch.run_spec import RunSpec
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import PLANS, decode, encode, job_prefix, key_of, leader_key
 from everstep.elastic.protocol.messages import HandedIn, HealRequested, NewFault
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.polling import Changes
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.port import Store
 

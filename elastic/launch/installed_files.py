@@ -13,7 +13,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from everstep.elastic.run_files.threads import OptionalCalls
+from everstep.elastic.linux.threads import OptionalCalls
 
 SOURCE_SECONDS = 0.1
 """The time after which an event loop's traceback or warning does without source lines."""

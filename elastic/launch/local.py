@@ -27,12 +27,12 @@ from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
 from everstep.elastic.launch.signals import StopHandler, on_stop_signals, stop_signals
 from everstep.elastic.leader.candidate import Candidate
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.messages import Relaunch, StopRequested
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
 from everstep.elastic.run_files.output import log_error
 from everstep.elastic.run_files.tail import RunTail
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock, join_clock
 from everstep.elastic.store.memory import MemoryStore
 from everstep.elastic.store.port import Store

@@ -18,6 +18,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import on_stop_signals
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.metrics.scalar_log import ScalarLog
 from everstep.elastic.metrics.targets import write_target
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -26,7 +27,6 @@ from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.cached_stats import read_stats
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
-from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.port import Store
 

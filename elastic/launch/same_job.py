@@ -20,10 +20,10 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, OtherJob
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import file_key, folder_key, settings_key, stop_key
 from everstep.elastic.run_files.run_dir import CODE_FILE
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_address import runs_at
 from everstep.elastic.store.port import AlreadyExists, Store
 

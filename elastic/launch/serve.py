@@ -51,6 +51,7 @@ from everstep.elastic.launch.signals import (
 from everstep.elastic.launch.stored_job import Notify, read_agents, tell_if_over
 from everstep.elastic.launch.upgrade import await_own_protocol
 from everstep.elastic.linux.addresses import interface_of, is_loopback
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.keys import (
     agent_key,
@@ -61,7 +62,6 @@ from everstep.elastic.protocol.keys import (
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.own_errors import keep_running
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.open import open_store

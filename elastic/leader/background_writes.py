@@ -16,11 +16,11 @@ import logging
 import math
 from collections.abc import Callable
 
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.own_errors import one_line
-from everstep.elastic.run_files.threads import Threads
 
 INTERVAL_SECONDS = 0.1
 """The time between two batched writes of non-urgent lines to the run's files. Handing each line to

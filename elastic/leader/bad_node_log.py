@@ -9,11 +9,11 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 
 from everstep.elastic.config.limits import LimitExceeded
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.journal.failures import FailureEntry, StragglerEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.run_files.bad_nodes import NodeRecord, append_records, read_bad_nodes
 from everstep.elastic.run_files.hardware_faults import is_hardware_fault
-from everstep.elastic.run_files.threads import Threads
 from everstep.health.events import FaultKind
 from everstep.health.rules import Rules
 

@@ -34,6 +34,7 @@ from everstep.elastic.leader.checkpoint_location import FolderLocation, SaveLoca
 from everstep.elastic.leader.election import Leadership, elected
 from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.leader.term import AwaitRefusal, Term, is_foreign
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import ControllerErrorEntry
 from everstep.elastic.protocol.keys import decode, error_key, job_prefix, position_key
@@ -42,7 +43,6 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import lines_backward
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import GuardFailed, LeaseLost, Store, StoreRefused
 

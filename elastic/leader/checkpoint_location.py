@@ -34,9 +34,9 @@ from everstep.elastic.controller.events import (
     LocationFailed,
     SnapshotsFound,
 )
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.run_files.rollbacks import finish_rollbacks
-from everstep.elastic.run_files.threads import in_thread
 from everstep.elastic.snapshots.files import shards_on_disk
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.linux.threads import Threads
 
 REOPEN_SECONDS = 30.0
 

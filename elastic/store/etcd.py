@@ -18,7 +18,7 @@ from typing import Any, Self
 
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.linux.file_systems import outage_in
-from everstep.elastic.run_files.threads import in_thread
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.store.etcd_access import EtcdAccess, read_access
 from everstep.elastic.store.etcd_api import COMPARE_CREATE, RANGE, TXN, Fields, Method, under
 from everstep.elastic.store.etcd_client import LONGEST_PAUSE_SECONDS, EtcdCalls

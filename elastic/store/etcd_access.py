@@ -26,7 +26,7 @@ import grpc.aio
 
 from everstep.elastic.config.limits import LimitExceeded, read_limited
 from everstep.elastic.config.store import StoreConfig
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.linux.threads import Threads
 
 CHANNEL_OPTIONS: tuple[tuple[str, str | int], ...] = (
     ("grpc.lb_policy_name", "round_robin"),

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from everstep.elastic.allocation.node_membership import NODES_LOST, End
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.linux.threads import Threads
 from everstep.trainer.launch.exit_codes import REQUEUE
 
 STORAGE_SECONDS = 10.0

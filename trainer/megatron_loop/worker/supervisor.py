@@ -34,6 +34,7 @@ from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, without_fired
 from everstep.elastic.linux.system_calls import adopt_orphans
+from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -60,7 +61,6 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate, Update
-from everstep.elastic.run_files.threads import Threads
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit

@@ -5,11 +5,11 @@ import sys
 from threading import Event
 from unittest.mock import Mock
 
+from everstep.elastic.linux.threads import OptionalCalls
 from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.run_files import polling
 from everstep.elastic.run_files.lines import LineFile, open_file
 from everstep.elastic.run_files.ownership import is_ours
-from everstep.elastic.run_files.threads import OptionalCalls
 from everstep.elastic.run_files.trained import TrainedFile
 
 

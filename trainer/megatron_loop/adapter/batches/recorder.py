@@ -6,7 +6,7 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any
 
-from everstep.elastic.run_files.threads import Threads
+from everstep.elastic.linux.threads import Threads
 from everstep.trainer.data.batch_log import Position, Source, TrainingData, write_position
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.adapter.fewer_replicas.batch import BatchPlan
