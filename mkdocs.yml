@@ -59,6 +59,7 @@ nav:
       - launchers.md
   - More on clusters:
       - multi-node.md
+      - storage.md
       - security.md
   - Operate a job:
       - monitoring.md

@@ -296,6 +296,25 @@ groups:
       description: A request takes {{ $value | humanizeDuration }}. A node counts as lost if its agent
         cannot renew its lease.
       runbook: Section EverstepStoreSlow of everstep's docs/runbook.md
+  - alert: EverstepStorageHangs
+    expr: "max by (cluster, namespace, job) (everstep_storage_hanging_nodes{namespace=\"@NAMESPACE@\"\
+      , job=\"@JOB@\"}) > 0\n  unless (max by (cluster, namespace, job) (last_over_time(everstep:phase{namespace=\"\
+      @NAMESPACE@\", job=\"@JOB@\", phase=~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }[1d])) == 1\n    unless max by (cluster, namespace, job) (everstep_phase{namespace=\"@NAMESPACE@\"\
+      , job=\"@JOB@\", phase!~\"completed|saved|interrupted|halted|failed|resume_to_disambiguate|failed_on_result_validation\"\
+      }) == 1)"
+    for: 1m
+    labels:
+      severity: warning
+    annotations:
+      summary: The storage of {{ $labels.job }} hangs
+      description: 'Calls to a file system do not return on {{ $value }} of the job''s nodes. Ranks that
+        need it wait, and no GPU is at fault.{{ range printf "everstep_storage_hangs{cluster=%q, namespace=%q,
+        job=%q}" $labels.cluster $labels.namespace $labels.job | printf "topk(1, %[1]s or on () max_over_time((0
+        * %[1]s + time())[5m:10s]))" | query }}{{ with .Labels.line }}
+
+        Where: {{ . }}{{ end }}{{ end }}'
+      runbook: Section EverstepStorageHangs of everstep's docs/runbook.md
   - alert: EverstepSavesFail
     expr: "max by (cluster, namespace, job) (everstep_checkpoint_failures{namespace=\"@NAMESPACE@\", job=\"\
       @JOB@\", tier=\"shared\"}) > 0\n  unless (max by (cluster, namespace, job) (last_over_time(everstep:phase{namespace=\"\
