@@ -115,8 +115,9 @@ class SlurmJob:
         """Whether the batch script requeues the job on request, as far as this node can tell."""
         return END_FILE in self._environment and not slurm.forbids_requeue(self._id)
 
-    @cached_property
+    @property
     def _hosts(self) -> frozenset[str]:
+        # This is not cached, or one failure of scontrol would prevent all later growth.
         return frozenset(slurm.hosts_in(self._environment["SLURM_STEP_NODELIST"]))
 
     @cached_property
