@@ -85,7 +85,7 @@ chaos-slurm: $(MEGATRON) $(VENV)/packages/engine
 	$(if $(shell command -v slurmctld),$(SUDO)) env $(call path,$(MEGATRON)) $(PYTEST) -m chaos tests/e2e/slurm
 
 chaos-mounts: $(STAMP)
-	$(PYTEST) -m chaos tests/mounts
+	$(SUDO) env $(call path) $(PYTEST) -m chaos tests/mounts
 
 chaos-simulation: $(STAMP)
 	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs

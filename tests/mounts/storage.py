@@ -30,7 +30,8 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.faults.network import Loopback, PrivateNetwork
-from tests.e2e.torchrun.jobs import until
+from everstep.elastic.linux.threads import Threads
+from tests.e2e.torchrun.jobs import SECONDS, until
 from tests.mounts.record import Record
 
 HERE = Path(__file__).parent
@@ -53,8 +54,13 @@ what the test has started there, and the kernel removes the mounts."""
 def require_mounts():
     probe = "pkg-config --atleast-version 3.12 fuse3 && test -w /dev/fuse && unshare -mn ip link"
     if subprocess.run(probe, shell=True, capture_output=True).returncode:
-        give_up = pytest.fail if os.environ.get("CI") else pytest.skip
+        give_up = pytest.fail if os.environ.get("CI") and os.geteuid() == 0 else pytest.skip
         give_up("needs root, /dev/fuse and make system-tools")
+
+
+def next_line(process):
+    """The next line of a process's output. A test must not hang together with the storage."""
+    return Threads().submit(process.stdout.readline).result(SECONDS)
 
 
 class SharedStorage(ExitStack):

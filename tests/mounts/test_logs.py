@@ -7,7 +7,7 @@ import pytest
 from everstep.elastic.store.private_etcd import find_etcd
 from tests.mounts.jobs import MountedJob
 from tests.mounts.record import describe
-from tests.mounts.storage import SharedStorage
+from tests.mounts.storage import SharedStorage, next_line
 
 ETCD = """
 import asyncio, os, pathlib
@@ -44,10 +44,10 @@ def test_etcd_restarts_and_serves_while_the_storage_of_all_its_files_hangs(tmp_p
     with SharedStorage(tmp_path / "shared", tmp_path / "mounts", 1) as storage:
         shutil.copy(find_etcd(), storage.shared)
         node = storage.python(0, ETCD)
-        assert node.stdout.readline() == "ready\n"
+        assert next_line(node) == "ready\n"
         storage.set("stall")
         print(file=node.stdin, flush=True)
-        assert node.stdout.readline() == "b'x'\n"
+        assert next_line(node) == "b'x'\n"
         storage.heal()
         assert node.wait(60) == 0
         vital = [it for it in storage.waits() if it.process == "etcd" or it.thread == "main"]

@@ -9,7 +9,7 @@ from everstep.elastic.agent.storage_probe import FULL_LOOK, StorageProbe
 from everstep.elastic.linux.storage_waits import FileWait, waits_below
 from everstep.health.events import DeviceId
 from tests.e2e.torchrun.jobs import until
-from tests.mounts.storage import SharedStorage
+from tests.mounts.storage import SharedStorage, next_line
 
 GPU = DeviceId(0, 0)
 PROLOGUE = """
@@ -33,10 +33,10 @@ def storage(tmp_path_factory):
 def in_a_stall(storage, code):
     storage.heal()
     process = storage.python(0, PROLOGUE + code)
-    assert process.stdout.readline() == "ready\n"
+    assert next_line(process) == "ready\n"
     storage.set("stall")
     print(file=process.stdin, flush=True)
-    assert process.stdout.readline() == "begins\n"
+    assert next_line(process) == "begins\n"
     return process
 
 

@@ -64,7 +64,7 @@ def wait_for_standbys(job):
     def are_idle():
         standbys = job.processes_with(" standby")
         seen.append([it.cpu_times() for it in standbys if it.status() == psutil.STATUS_SLEEPING])
-        return len(seen[-1]) == len(job.running) and seen.count(seen[-1]) > 3
+        return len(seen[-1]) == len(job.running) and seen.count(seen[-1]) > 20
 
     job.wait_for(are_idle)
 
