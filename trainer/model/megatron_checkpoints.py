@@ -27,6 +27,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     RUN_CONFIG,
     TRACKER,
     TRAIN_STATE,
+    is_checkpoint_file,
     latest_iteration,
 )
 from everstep.elastic.run_files.earlier_run import read_config
@@ -42,6 +43,7 @@ MANIFEST = "integrity.json"
 COMMON_FILE, COMMON_ENTRY = "common.pt", "common_state/shard_0_1"
 """Where a checkpoint keeps its arguments and iteration counters: a file in older Megatron versions,
 and an entry of the distributed checkpoint in newer ones."""
+ZIP_START: Final = b"PK\x03\x04"
 
 _CHECKPOINT: Final = re.compile(r"iter_(\d+)|release")
 _SNAPSHOT: Final = re.compile(r"snapshot-(\d+)-g\d+")
@@ -153,6 +155,8 @@ def verify(stored: Stored, in_full: Callable[[Path], bool] = lambda _: True) -> 
     damages, intact = _of_manifest(folder, in_full)
     damages += _of_settings(folder)
     for path in sorted({*folder.glob("*.pt"), *folder.glob("mp_rank_*/*.pt")} - intact):
+        if _has_scripts_own_format(path, folder):
+            continue
         problems = _of_file(path, path.parent == folder or in_full(path))
         damages += [f"{path}: {problem}" for problem in problems]
     if stored.format == TORCH:
@@ -174,6 +178,15 @@ def looks_whole(folder: Path) -> bool:
     if (folder / OWN_TRAIN_STATE).exists() and not (folder / RUN_CONFIG).exists():
         return False
     return not verify(stored_at(folder), lambda _: False).damages
+
+
+def _has_scripts_own_format(path: Path, folder: Path) -> bool:
+    """Return whether a file is neither Megatron's nor the start of one from `torch.save`."""
+    # The folder may be `release`, or have been set aside under another name.
+    if is_checkpoint_file("iter_0" / path.relative_to(folder)):
+        return False
+    with path.open("rb") as file:
+        return not ZIP_START.startswith(file.read(len(ZIP_START)).rstrip(b"\0"))
 
 
 def _snapshots(save: Path) -> list[Stored]:

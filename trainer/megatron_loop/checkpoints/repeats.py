@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 from everstep.elastic.checkpoint.megatron_tracker import folder_of, iterations, tracked_iteration
 from everstep.trainer.megatron_loop.state.repeated_saves import (
     Seals,
+    interrupted_saves,
     partial_files,
     unlink_files,
 )
-from everstep.trainer.megatron_loop.state.save_writer import SaveWriter
+from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh_names
 from everstep.trainer.model.megatron_checkpoints import looks_whole
 
 
@@ -41,11 +43,10 @@ class Repeats:
             return
         self._left_behind = set()
         with suppress(OSError):
-            found = iterations(self.location)
+            refresh_names(Path(self.location))
             self._repeated = self._seals.iterations()
             tracked = tracked_iteration(self.location) or 0
-            newer = (each for each in found if each > tracked)
-            self._left_behind = {it for it in newer if partial_files(folder_of(self.location, it))}
+            self._left_behind = set(interrupted_saves(self.location, tracked))
 
     def save_begins(self, iteration: int, *, was_interrupted: bool = False) -> bool:
         """Prepare the directory if this save is a repeat, and return whether it is."""
@@ -59,16 +60,20 @@ class Repeats:
                 return False
             self._repeated.discard(iteration)
             if is_repeat:
-                self._repeated.add(iteration)
                 print(
                     f"everstep: An earlier save of iteration {iteration} was interrupted, so this "
-                    "one gets new files, and is verified before it is loaded.",
+                    "one is verified before it is loaded.",
                     file=sys.stderr,
                 )
-                unlink_files(folder, self._writer.check)
+                # Whole files in the legacy format may be somebody's complete checkpoint.
+                if was_interrupted or partial_files(folder):
+                    unlink_files(folder, self._writer.check)
             self._writer.check()
             self._seals.save_begins(iteration, is_repeat=is_repeat)
-            self._repeated &= {iteration, *iterations(self.location)}
+            self._repeated &= set(iterations(self.location))
+        # After an error, the old files may still be there, so the seal matters all the more.
+        if is_repeat:
+            self._repeated.add(iteration)
         return is_repeat
 
     def seal(self, iteration: int) -> None:

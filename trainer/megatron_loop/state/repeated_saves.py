@@ -27,10 +27,9 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     replace_tracker,
 )
 from everstep.trainer.megatron_loop.state.save_writer import refresh_names
-from everstep.trainer.model.megatron_checkpoints import stored_at, verify
+from everstep.trainer.model.megatron_checkpoints import ZIP_START, stored_at, verify
 
 SEALS: Final = "everstep/repeated"
-ZIP_START: Final = b"PK\x03\x04"
 ZIP_END: Final = b"PK\x05\x06"
 SAMPLE_BYTES: Final = 65536
 """A fingerprint covers this much of a file's start, middle and end, where its archive has CRCs."""
@@ -59,29 +58,39 @@ def unlink_files(folder: Path, check: Callable[[], None] = lambda: None) -> None
             of_rank.rmdir()
 
 
-def clear_interrupted(save: str, *, is_first_rank: bool) -> None:
-    """Unlink the partial saves beyond the tracker, before a command without hooks starts again.
+def interrupted_saves(save: str, tracked: int) -> list[int]:
+    """Return the iterations beyond `tracked` whose save may not have ended. Raises OSError."""
+    return [it for it in iterations(save) if it > tracked and _is_unfinished(folder_of(save, it))]
 
-    The other ranks call this after the first. Raises OSError.
+
+def clear_interrupted(save: str, *, is_first_rank: bool, is_restart: bool) -> None:
+    """Prepare the saves that a command without hooks is going to repeat.
+
+    The other ranks call this after the first, which refreshes their cached names. Raises OSError.
     """
-    found = iterations(save)
-    tracked = latest_iteration(save) or 0
-    for iteration in (each for each in found if each > tracked):
+    refresh_names(Path(save))
+    for iteration in interrupted_saves(save, latest_iteration(save) or 0):
         folder = folder_of(save, iteration)
-        refresh_names(folder)
-        if is_first_rank and not folder.is_symlink() and (files := partial_files(folder)):
+        if not is_first_rank or folder.is_symlink():
+            continue
+        # At a first start, another job may still be writing these files.
+        if is_restart and (files := partial_files(folder)):
             print(f"everstep: Removing {len(files)} partial file(s) from {folder}.", flush=True)
             for path in files:
                 path.unlink(missing_ok=True)
-            Seals(save).save_begins(iteration, is_repeat=True)
+        Seals(save).save_begins(iteration, is_repeat=True)
 
 
 def partial_files(folder: Path) -> list[Path]:
-    """Return the files that nothing can load, since their save has not ended. Raises OSError."""
-    if any("metadata" in it.name and it.suffix != ".tmp" for it in folder.iterdir()):
-        return []
+    """Return the files of an interrupted save that nothing can load. Raises OSError."""
     files = checkpoint_files(folder)
     return [it for it in files if it.suffix == ".distcp" or (it.suffix == ".pt" and _is_cut(it))]
+
+
+def _is_unfinished(folder: Path) -> bool:
+    """Return whether Megatron's files lack an index, as they always do in the legacy format."""
+    has_index = any("metadata" in it.name and it.suffix != ".tmp" for it in folder.iterdir())
+    return not has_index and bool(checkpoint_files(folder))
 
 
 def _is_cut(archive: Path) -> bool:
@@ -133,7 +142,7 @@ class Seals:
         refresh_names(folder)
         sealed = {folder / name: each for name, each in self._read(iteration).items()}
         damages = list(_changes(sealed, is_share)) if _is_same_save(folder, sealed) else []
-        # A script's own *.pt need not be an archive.
+        # The interrupted save may have left a script's own file, which nothing loads.
         for damage in verify(stored_at(folder), is_share).damages:
             name = damage.removeprefix(f"{folder.parent}/").partition(": ")[0]
             if is_checkpoint_file(name):

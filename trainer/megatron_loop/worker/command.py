@@ -160,8 +160,7 @@ class _Command:
                 self._link.send(ScriptRaised(*self._sender, 0, refusal, "", ErrorCause.REFUSAL))
             else:
                 arguments = choice.arguments
-                if is_restart:
-                    clear_partial_saves(config, is_first_rank=True)
+                clear_partial_saves(config, is_first_rank=True, is_restart=is_restart)
                 self._link.send(ResumeChosen(*self._sender, *choice))
         share(assignment, arguments)
         return arguments

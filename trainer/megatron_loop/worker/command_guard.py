@@ -84,11 +84,11 @@ def why_not_to_start(config: RunConfig, run_dir: Path, *, is_restart: bool) -> s
     )
 
 
-def clear_partial_saves(config: RunConfig, *, is_first_rank: bool) -> None:
-    """Keep a restarted command from saving into files that a dropped node still has open."""
+def clear_partial_saves(config: RunConfig, *, is_first_rank: bool, is_restart: bool = True) -> None:
+    """Guard the command's next saves against a dropped node that still has their files open."""
     if save := _save_of(config):
         with suppress(OSError):
-            clear_interrupted(save, is_first_rank=is_first_rank)
+            clear_interrupted(save, is_first_rank=is_first_rank, is_restart=is_restart)
 
 
 def damage_to_repeat(config: RunConfig) -> str:

@@ -239,3 +239,38 @@ def test_a_command_without_hooks_does_not_start_from_a_damaged_repeat(folder):
     assert not damage_to_repeat(config)
     overwrite_a_piece(folder / SHARD)
     assert "CRC-32" in damage_to_repeat(config)
+
+
+def test_a_tracked_checkpoint_with_a_scripts_pickle_is_not_cleared(folder):
+    save(folder)
+    (folder / "mine.pt").write_bytes(pickle.dumps({}))
+    (folder.parent / TRACKER).write_text("4")
+    before = contents(folder)
+    assert not Repeats(new_writer(folder.parent)).save_begins(4, was_interrupted=True)
+    assert contents(folder) == before
+
+
+def test_a_repeat_whose_folder_cannot_be_prepared_still_counts_as_one(folder):
+    (folder.parent / TRACKER).mkdir()
+    repeats = Repeats(new_writer(folder.parent))
+    assert repeats.save_begins(4, was_interrupted=True)
+    assert 4 in repeats
+
+
+def test_whole_legacy_files_beyond_the_tracker_stay_and_their_repeat_is_verified(tmp_path):
+    path = folder_of(tmp_path, 4) / LEGACY
+    path.parent.mkdir(parents=True)
+    torch.save({}, path)
+    repeats = Repeats(new_writer(tmp_path))
+    repeats.look()
+    assert repeats.save_begins(4)
+    assert path.exists()
+    assert Seals(str(tmp_path)).iterations() == {4}
+
+
+def test_a_first_start_without_hooks_removes_nothing_but_has_the_repeat_verified(folder):
+    config = Mock(megatron=Mock(plain_save=str(folder.parent), why_no_hooks=None))
+    config.script.arguments = ()
+    clear_partial_saves(config, is_first_rank=True, is_restart=False)
+    assert (folder / SHARD).exists()
+    assert Seals(str(folder.parent)).iterations() == {4}
