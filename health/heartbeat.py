@@ -94,6 +94,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     timeout_seconds: float = 0.0
     """The wait after which a rank on Megatron's loop counts as hung despite its patience, if some
     rank's collective has timed out. It is 0 for other workers."""
+    longest_timeout_seconds: float = 0.0
+    """The longest timeout of such a rank's process groups, which it reads during a long wait."""
 
 
 class _Running(NamedTuple):

@@ -287,9 +287,10 @@ class Liveness:
     @property
     def collective_timeout(self) -> float:
         """The time for which this node's ranks could keep the others waiting under torchrun."""
-        beats = (worker.newest for worker in self._workers.values() if worker.newest)
-        is_unlimited = any(beat.patience_seconds >= UNLIMITED_SECONDS for beat in beats)
-        return UNLIMITED_SECONDS if is_unlimited else self._timeout_seconds
+        beats = [worker.newest for worker in self._workers.values() if worker.newest]
+        if any(beat.patience_seconds >= UNLIMITED_SECONDS for beat in beats):
+            return UNLIMITED_SECONDS
+        return max([self._timeout_seconds, *(beat.longest_timeout_seconds for beat in beats)])
 
     def last_step(self, device: DeviceId, incarnation: int) -> int | None:
         """Return the step that a process was in at its last heartbeat, if it has sent one."""

@@ -23,7 +23,15 @@ from typing import Any
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeInfo, has_majority
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
 from everstep.elastic.linux.threads import in_thread
-from everstep.elastic.protocol.keys import AGENTS, agent_key, job_prefix, leader_key, start_key
+from everstep.elastic.protocol.keys import (
+    AGENTS,
+    PLANS,
+    agent_key,
+    controller_key,
+    job_prefix,
+    leader_key,
+    start_key,
+)
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.store.etcd_client import ATTEMPT_SECONDS
@@ -134,8 +142,14 @@ class LaunchWatch:
         """Wait until all nodes that run a controller are gone, in a job with the user's etcd."""
         while True:
             await asyncio.sleep(self._silent_seconds)
-            if not await store.get(leader_key(self._job)) and not await self._others_live():
+            if not await self._has_controller(store) and not await self._others_live():
                 return
+
+    async def _has_controller(self, store: Store) -> bool:
+        if await store.get(leader_key(self._job)):
+            return True
+        # No candidate leads while none can read the journal.
+        return bool((await store.get_prefix(controller_key(self._job, ""))).values)
 
     async def until_isolated(self, store: Store) -> None:
         """Wait until this node has lost both the run directory and etcd."""
@@ -173,7 +187,10 @@ class LaunchWatch:
             listing = store.get_prefix(job_prefix(self._job) + AGENTS)
             agents = (await asyncio.wait_for(listing, ATTEMPT_SECONDS)).values
             absent = {n for n in range(self._nodes) if agent_key(self._job, n) not in agents}
-            return has_majority(absent, self._nodes, launched)
+            if has_majority(absent, self._nodes, launched):
+                # Before the first plan nothing trains, and a stall may keep agents from joining.
+                plans = store.get_prefix(job_prefix(self._job) + PLANS)
+                return bool((await asyncio.wait_for(plans, ATTEMPT_SECONDS)).values)
         return False
 
     async def is_superseded(self, seconds: float) -> bool:

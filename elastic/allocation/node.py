@@ -40,6 +40,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.installed_files import avoid_installed_files
 from everstep.elastic.launch.job_end import END_SECONDS, cancel, wait_until_over
+from everstep.elastic.launch.last_writes import LastWrites
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessSpec
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.serve import joined_agent, reached, until_drained
@@ -145,6 +146,9 @@ class _Node:
         self._watch.has_store = not work.is_late
         self._meets_again = False
         self._meeting_key = f"{start_key(self._job)}/meet-again"
+        self._last_writes = LastWrites(
+            work.run.last_write_seconds, lambda: self._is_in_a_hurry, notify
+        )
 
     async def run(self) -> JobOver | End | None:
         work = self._work
@@ -168,6 +172,7 @@ class _Node:
                 if holds_snapshots and isinstance(result, End):
                     remedy = f"Launch all nodes again to resume from {work.run.save}."
                     result = End(result.exit_code, f"{result.says} {remedy}", result.again)
+                await self._last_writes.await_logs()
                 if self._controller and work.run.metrics.port and not self._is_in_a_hurry:
                     await asyncio.wait([self._controller], timeout=READER_SECONDS)
                 return result
@@ -177,7 +182,7 @@ class _Node:
 
     @property
     def _is_in_a_hurry(self) -> bool:
-        """Whether there is no time to wait for Prometheus to read the final metrics."""
+        """Whether there is no time to wait for storage, or for the last scrape of the metrics."""
         slurm_job = self._work.slurm_job
         is_late = slurm_job is not None and slurm_job.limit.left < 3 * READER_SECONDS
         return is_late or self._signal.done() or self._meets_again
@@ -220,13 +225,17 @@ class _Node:
             self._end(None)
             return
         by_user = False
-        with suppress(TimeoutError, NoJob):
+        try:
             # Wait for the leader to write the last files. Other nodes outwait the servers.
             async with asyncio.timeout(END_SECONDS if work.controller else 2 * END_SECONDS):
                 by_user = await is_stopped_by_user(store, self._job)
                 await self._ask_if_member_leaves(store)
                 while not work.controller or (await read_job(store, self._job))[0].is_held:
                     await asyncio.sleep(LOOK_SECONDS / 4)
+        except TimeoutError:
+            await self._last_writes.await_journal(store, self._job)
+        except NoJob:
+            pass
         # The first node prints the job's output, so it gets to report the end first.
         await asyncio.sleep(2 * LOOK_SECONDS if node else 0.0)
         stop = await over

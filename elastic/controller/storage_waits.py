@@ -60,8 +60,10 @@ class StorageWaits:
         if not self.nodes:
             return False
         needed = self._needed()
-        count = len(self.nodes.keys() & needed)
-        return count == len(needed) or count > max(1, FEW * len(needed))
+        hanging = self.nodes.keys() & needed
+        # A few stuck threads that hold up no rank may have nothing to do with a dead mount.
+        held = sum(bool(self.nodes[node].report.held) for node in hanging)
+        return 2 * len(hanging) > len(needed) or held > max(1, FEW * len(needed))
 
     def held_among(self, workers: Set[Member]) -> list[Member]:
         """Return those of the `workers` that make no progress, and wait for storage."""

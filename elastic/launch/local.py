@@ -22,12 +22,14 @@ from everstep.elastic.launch.component_faults import ComponentFaults, follow, la
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import relayed
 from everstep.elastic.launch.installed_files import avoid_installed_files
+from everstep.elastic.launch.last_writes import LastWrites
 from everstep.elastic.launch.local_nodes import LocalNode, follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
 from everstep.elastic.launch.signals import StopHandler, on_stop_signals, stop_signals
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.linux.threads import in_thread
+from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import Relaunch, StopRequested
 from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.lines import read_summary
@@ -82,11 +84,17 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     on_stop_signals(handler)
     for received in early:
         handler(received)
+    last_writes = LastWrites(
+        run.last_write_seconds,
+        lambda: handler.has_received,
+        lambda text: listener(LauncherNotice(says=text)),
+    )
     served = metrics.served(clock.now, lambda: candidate.leads, agents)
     async with init_duties(), served, spawner, relayed(run, store, lambda: candidate.leads):
         injecting = asyncio.create_task(_inject(run, store, clock))
         scaling = asyncio.create_task(follow_size(run, store, lambda n, on: nodes[n].switch(on)))
         finish = await _run_all(candidate, nodes, run)
+        await last_writes.await_logs()
         metrics.job_is_over = finish.relaunch is None
         injecting.cancel()
         scaling.cancel()

@@ -19,8 +19,9 @@ import contextlib
 import os
 import signal
 from asyncio import FIRST_COMPLETED
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +33,7 @@ from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import pass_healed, pass_injected
 from everstep.elastic.launch.installed_files import avoid_installed_files
 from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
+from everstep.elastic.launch.last_writes import LastWrites
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.local_nodes import follow_size
 from everstep.elastic.launch.metrics import ProcessMetrics
@@ -123,6 +125,8 @@ async def _run(
         end = JobEnd(store, run.job, endpoints)
         handler = StopHandler(end.request, listener, saves=run.may_save)
         on_stop_signals(handler)
+        last_writes = LastWrites(run.last_write_seconds, lambda: handler.has_received, notify)
+        await_journal = partial(last_writes.await_journal, store, run.job)
         variables = {**os.environ, **environment, PARENT: str(os.getpid())}
         processes: dict[str, ProcessKeeper] = {}
         for spec in make_specs(endpoints, network):
@@ -149,7 +153,8 @@ async def _run(
             background.append(asyncio.create_task(keeping))
         try:
             async with metrics.served(clock.now, lambda: True):
-                await _run_until_over(processes, injector, tail, end, run)
+                await _run_until_over(processes, injector, tail, end, run, await_journal)
+                await last_writes.await_logs()
                 relaunch = end.over.result().relaunch if end.over.done() else None
                 metrics.job_is_over = relaunch is None
         finally:
@@ -178,6 +183,7 @@ async def _run_until_over(
     tail: RunTail,
     end: JobEnd,
     run: RunSpec,
+    await_journal: Callable[[], Awaitable[None]],
 ) -> None:
     """Run the processes until the job is over, and then wait for them to exit."""
     running = {asyncio.create_task(keeper.run()): keeper for keeper in processes.values()}
@@ -193,7 +199,9 @@ async def _run_until_over(
         injector.heal_all()
         if end.over.done():
             seconds = END_SECONDS + run.exit_seconds(end.over.result().outcome)
-            await asyncio.wait(running, timeout=seconds)
+            _, left = await asyncio.wait(running, timeout=seconds)
+            if left:
+                await await_journal()
         elif run.save:
             # No leader has ended the job, so the agents save on their own.
             agents = [task for task, keeper in running.items() if keeper.spec.leave_codes]

@@ -141,6 +141,11 @@ class RunSpec:
         """The longest time by which a process's keys in the store outlive the process."""
         return max(self.health.lease_seconds, self.health.leader_lease_seconds)
 
+    @property
+    def last_write_seconds(self) -> float:
+        """How long the job's end waits for storage that hangs. The frozen loop does not wait."""
+        return self.checkpoint.timeout_seconds if self.has_snapshots else 0.0
+
     def exit_seconds(self, outcome: str) -> float:
         """Return the extra time that agents may need to save, once the job has ended this way."""
         return self.checkpoint.timeout_seconds if self.save and outcome == "failed" else 0.0
@@ -281,4 +286,5 @@ def make_candidate(
         faults=frozenset(fault.id for fault in run.faults),
         logs=run.logs,
         open_journal=lambda: open_files({}),
+        last_write_seconds=run.last_write_seconds,
     )

@@ -147,6 +147,7 @@ async def serve_controller(
                 await lease.revoke()
 
         async def leave() -> None:
+            candidate.last_write_seconds = 0.0
             if candidate.leads:
                 await until_drained(store, run.job)
 

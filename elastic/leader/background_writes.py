@@ -18,9 +18,10 @@ from collections.abc import Callable
 
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry
-from everstep.elastic.protocol.journal.notices import FilesWaitNotice
+from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.own_errors import one_line
+from everstep.health.formatting import duration
 
 INTERVAL_SECONDS = 0.1
 """The time between two batched writes of non-urgent lines to the run's files. Handing each line to
@@ -34,7 +35,7 @@ RETRY_SECONDS = 1.0
 NOTIFY_SECONDS = 60.0
 """Time between two notices that files cannot be written."""
 END_SECONDS = 10.0
-"""The time allowed for the remaining writes when the job has ended."""
+"""The least time allowed for the remaining writes when the job has ended."""
 SUMMARY_SECONDS = 60.0
 """The time allowed for the summary, which reads all steps if they are not in a cache yet."""
 
@@ -85,28 +86,45 @@ class BackgroundWrites:
         else:
             self._succeeded()
 
-    async def conclude(self) -> str | None:
-        """Write the remaining lines and the run's summary. Return why lines are unwritten."""
+    async def conclude(self, patience: Callable[[], float] = lambda: 0.0) -> str | None:
+        """Write the remaining lines and the run's summary. Return why lines are unwritten.
+
+        `patience` returns the seconds for which a write may be blocked, which a signal may lower.
+        """
         if self._attempt is not None:
-            await asyncio.wait([self._attempt], timeout=END_SECONDS)
+            waited = await self._outwait(self._attempt, patience)
             if not self._attempt.done():
-                return f"a write did not finish within {END_SECONDS:g} s"
+                return f"a write did not finish within {waited:.0f} s"
             # The lines that this attempt could not write are retried below.
             self._attempt.exception()
         if self._failing_since is not None:
             # If the journal is writable now, it records which lines were dropped.
             self._succeeded()
         last = self._loop.run_in_executor(Threads(), self._recorder.write)
+        waited = await self._outwait(last, patience)
         if not last.done():
-            await asyncio.wait([last], timeout=END_SECONDS)
-        if not last.done():
-            return f"the final write did not finish within {END_SECONDS:g} s"
+            return f"the final write did not finish within {waited:.0f} s"
         try:
             last.result()
         except OSError as error:
             return str(error)
         await self._summarize()
         return None
+
+    async def _outwait(self, write: asyncio.Future[None], patience: Callable[[], float]) -> float:
+        """Wait for one of the last writes, and return the seconds spent."""
+        began_at = self._loop.time()
+        if not write.done():
+            await asyncio.wait([write], timeout=END_SECONDS)
+        if not write.done() and patience() > END_SECONDS:
+            says = (
+                f"The job is over, and waits up to {duration(patience())} for its storage to take "
+                "the end of its journal."
+            )
+            self._recorder.notify(self._now(), LauncherNotice(says=says))
+        while not write.done() and self._loop.time() < began_at + patience():
+            await asyncio.wait([write], timeout=RETRY_SECONDS)
+        return self._loop.time() - began_at
 
     async def _summarize(self) -> None:
         """Try to write the summary. It only repeats the other files, so the job can do without."""

@@ -87,7 +87,10 @@ class Candidate:
         faults: Collection[int] = (),
         logs: Path | None = None,
         open_journal: Callable[[], Recorder] | None = None,
+        last_write_seconds: float = 0.0,
     ) -> None:
+        self.last_write_seconds = last_write_seconds
+        """How long the job's end waits for a blocked write. It may be lowered at any time."""
         self._store = store
         self._job = job
         self._name = name
@@ -113,6 +116,7 @@ class Candidate:
 
     def stop(self, request: StopRequested) -> None:
         """End the job now if this controller is the leader, or else as soon as it is elected."""
+        self.last_write_seconds = 0.0
         self._stop = self._last_resort.request = request
         if self._term is not None:
             self._term.enqueue(self._stop)
@@ -262,7 +266,7 @@ class Candidate:
                 await term.conclude(finish)
             if self._save is not None:
                 await self._save.finish(recorder.journaled)
-            problem = await writes.conclude()
+            problem = await writes.conclude(lambda: self.last_write_seconds)
         finally:
             recorder.abandon()
         if problem is None or lacks_only_summary:

@@ -35,6 +35,8 @@ MOST_STALLED_BYTES = 32 << 20
 """The most output that waits for a log whose present write has taken `STALL_SECONDS`."""
 MOST_BYTES = 256 << 20
 """The most output that waits for a log that is only slower than its writers."""
+MOST_ENDED = 32
+"""The most spools without writers that wait for the end of an outage."""
 KNOWN_BYTES = 256
 MESSAGE_BYTES = 1 << 16
 FINISH = b"finish"
@@ -118,12 +120,13 @@ class _Copy:
 
     def __init__(self, spool: int, log: _File | _Stream, after: threading.Event | None) -> None:
         self.has_begun = threading.Event()
+        self.has_ended = threading.Event()
+        self.gives_up = threading.Event()
         self._spool = spool
         self._log = log
         self._after = after
         self._thread: threading.Thread | None = None
         self._has_work = threading.Event()
-        self._has_ended = threading.Event()
         self._writing_since: float | None = time.monotonic()
         self._lock = threading.Lock()
         self._position = os.lseek(spool, 0, os.SEEK_CUR)
@@ -144,14 +147,14 @@ class _Copy:
             os.close(self._spool)
             return True
         if must_end or not has_writers(self._spool):
-            self._has_ended.set()
+            self.has_ended.set()
         since = self._writing_since
         is_stalled = since is not None and time.monotonic() - since > STALL_SECONDS
         with self._lock:
             size = os.fstat(self._spool).st_size
             self._skip_to(size - (MOST_STALLED_BYTES if is_stalled else MOST_BYTES))
             self._free_up_to(min(self._position, size) - KEPT_BYTES)
-            if self._has_ended.is_set() or size != self._position:
+            if self.has_ended.is_set() or size != self._position:
                 self._has_work.set()
         return False
 
@@ -176,7 +179,7 @@ class _Copy:
         while not is_last:
             self._has_work.wait()
             self._has_work.clear()
-            is_last = self._has_ended.is_set()
+            is_last = self.has_ended.is_set()
             while part := self._next_part():
                 self._write(part)
         if self._dropped:
@@ -212,7 +215,7 @@ class _Copy:
         os.lseek(self._spool, position, os.SEEK_SET)
 
     def _write_patiently(self, data: bytes) -> int:
-        """Outlast an outage while the spool has writers. Return the number of bytes left over."""
+        """Outlast an outage until `gives_up` is set. Return the number of bytes left over."""
         is_last_try = False
         while True:
             try:
@@ -220,7 +223,7 @@ class _Copy:
             except OSError as error:
                 if is_last_try or error.errno not in OUTAGES:
                     return len(data)
-                is_last_try = self._has_ended.wait(RETRY_SECONDS)
+                is_last_try = self.gives_up.wait(RETRY_SECONDS)
             else:
                 if not data:
                     return 0
@@ -267,6 +270,9 @@ def main() -> None:
                 del copies[number]
                 with suppress(OSError):
                     parent.send(b"%d" % number)
+        ended = [copy for copy in copies.values() if copy.has_ended.is_set()]
+        for copy in ended[:-MOST_ENDED] if listening else ended:
+            copy.gives_up.set()
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from everstep.elastic.linux import log_copier
+from everstep.elastic.linux.storage_waits import waits_below
 from everstep.elastic.linux.system_calls import memfd_create
 
 PATIENCE_SECONDS = 10.0
@@ -88,6 +89,12 @@ def flush_logs(patience: float = PATIENCE_SECONDS) -> bool:
     return _copier.flush(patience)
 
 
+def are_logs_blocked() -> bool:
+    """Return whether the copier waits for a file system right now. Call it in a thread."""
+    pid = _copier.pid
+    return pid is not None and any(waits_below(pid))
+
+
 @atexit.register
 def finish_logs() -> None:
     """Flush the logs and end their copier, just before this process exits.
@@ -148,6 +155,7 @@ class _Copier:
     """The spools of this process, and the thread that keeps a copier running for them."""
 
     def __init__(self) -> None:
+        self.pid: int | None = None
         self._lock = threading.RLock()
         self._numbers = itertools.count()
         self._spools: dict[int, _Spool] = {}
@@ -256,6 +264,7 @@ class _Copier:
                 start_new_session=True,
             )
             theirs.close()
+            self.pid = process.pid
             with self._lock:
                 self._control = control
                 self._unsent = list(self._spools.values())
@@ -269,6 +278,7 @@ class _Copier:
                         self._send()
             with self._lock:
                 self._control = None
+        self.pid = None
         process.wait()
 
 

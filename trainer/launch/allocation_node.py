@@ -319,7 +319,7 @@ class _Participant:
         work = self._watch.outlast(partial(self._work, meeting, meeting.job))
         self._watch.outage = ""
         journal_bytes = _size(self._run_dir / JOURNAL)
-        end, tells = _serve(work, meeting.job, self._stdout)
+        end, tells = _serve(work, meeting.job, self._stdout, self._watch)
         self._has_journal |= _size(self._run_dir / JOURNAL) != journal_bytes
         self._has_trained |= work.has_trained()
         self._fruitless = 0 if work.has_trained() or end.relaunch else self._fruitless + 1
@@ -405,7 +405,7 @@ class _Participant:
         return end, changes or []
 
 
-def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
+def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tuple[End, bool]:
     name = work.allocation.node_name
     is_first = not work.allocation.node
     try:
@@ -424,7 +424,7 @@ def _serve(work: NodeWork, job: Prepared, stdout: int) -> tuple[End, bool]:
             return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
         result = End(ExitCode.REFUSED, f"refused: On {name}: {error}", is_final=True)
         has_run = any(info.saved >= 0 for info in work.membership.node_infos)
-        if outage_in(error):
+        if watch.outage_in(error):
             result = End(NODES_LOST, f"failed: On {name}: {error}")
         elif has_run and isinstance(error, OSError | StoreUnavailable):
             # The job is known to be valid, so this may be a full disk or a port of this node.

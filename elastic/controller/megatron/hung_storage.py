@@ -39,6 +39,7 @@ class HungStorage:
         self._noted: list[int] = []
         self._noted_at = -math.inf
         self._began_at = 0.0
+        self._checked_at: float | None = None
 
     def check(self, now: float, *, is_tick: bool, may_be_training: bool = False) -> list[Effect]:
         """Act on the reports. A command without hooks `may_be_training` whatever they say."""
@@ -52,7 +53,12 @@ class HungStorage:
         held = job.storage.held_among(job.quiescence.awaited if job.is_announced else job.placed)
         if job.is_announced:
             held = self._without_banned(held)
-        if held or (not job.plans and job.storage.nodes and self._holds_start()):
+        # An agent that hangs before it registers cannot report that.
+        holds_start = not job.plans and job.storage.is_widespread
+        if holds_start and self._checked_at is not None:
+            job.quiescence.postpone(now - self._checked_at)
+        self._checked_at = now
+        if held or holds_start:
             result += self._hold(now)
         alone = () if job.storage.is_widespread else sorted({it.device.node for it in held})
         self._alone_since = {node: self._alone_since.get(node, now) for node in alone}
@@ -60,11 +66,6 @@ class HungStorage:
             self._moved_at = now
         nodes = self._nodes_to_replace(timeout, now)
         return result + self._replace(nodes, now) if nodes else result
-
-    def _holds_start(self) -> bool:
-        storage = self._job.storage
-        starting = {device.node for device in self._job.members.missing()}
-        return storage.is_widespread and not starting.isdisjoint(storage.nodes)
 
     def _hold(self, now: float) -> list[Effect]:
         job = self._job

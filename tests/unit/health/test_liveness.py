@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.health.classify import HeartbeatLost, NoProgress, NotReady, Signal, Stopped
@@ -553,3 +554,12 @@ def test_thread_that_hung_while_the_rank_trained_excuses_a_read_but_no_hung_step
         assert not liveness.hold({FIRST})
     asked(liveness, heartbeat(activity=Activity.DATA, own=20.0))
     assert liveness.hold({FIRST})
+
+
+@pytest.mark.parametrize(("longest", "expected"), [(0.0, 60.0), (7200.0, 7200.0)])
+def test_storage_gets_the_longest_timeout_of_a_ranks_groups(
+    longest: float, expected: float
+) -> None:
+    liveness = watch(FIRST)
+    asked(liveness, replace(heartbeat(), timeout_seconds=60.0, longest_timeout_seconds=longest))
+    assert liveness.collective_timeout == expected

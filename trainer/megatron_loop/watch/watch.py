@@ -78,11 +78,13 @@ class RankLog(ActivityLog):
         assignment: Assignment,
         patience: Callable[[], float] = float,
         timeout: Callable[[], float] = float,
+        longest_timeout: Callable[[], float] = float,
     ) -> None:
         member, now = assignment.spec.member, time.monotonic()
         super().__init__(member.device, member.incarnation, now)
         self.identity = identity_of(assignment)
         self._patience, self._timeout, self._beating = patience, timeout, threading.Lock()
+        self._longest_timeout = longest_timeout
         self.reported_patience = 0.0
         self.reads_since: float | None = None
         self._training_thread = threading.get_ident()
@@ -127,6 +129,7 @@ class RankLog(ActivityLog):
             stack_snapshot=self.identity,
             patience_seconds=patience,
             timeout_seconds=self._timeout(),
+            longest_timeout_seconds=self._longest_timeout(),
         )
         if since is None:
             return beat
@@ -146,8 +149,10 @@ class Watch:
         self._link, self._index, spec = link, index, assignment.spec
         self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
-        self._log = RankLog(assignment, self._patience, self._timeout)
         self._locator = Locator(index, spec.health.heartbeat_seconds)
+        self._log = RankLog(
+            assignment, self._patience, self._timeout, lambda: self._locator.timer.longest_timeout
+        )
         self._fault_points: FaultPoints | None = None
         self.follow(gpu, assignment)
         seconds = spec.health.heartbeat_seconds, spec.health.slow_user_code_seconds

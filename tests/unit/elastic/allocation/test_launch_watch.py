@@ -3,7 +3,7 @@
 import asyncio
 import math
 from itertools import count
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,7 +11,7 @@ from everstep.elastic.allocation import launch_watch
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import End
 from everstep.elastic.allocation.node_rendezvous import StartFolder
-from everstep.elastic.protocol.keys import agent_key
+from everstep.elastic.protocol.keys import agent_key, controller_key, plan_key
 from everstep.elastic.run_files import polling
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.store.memory import MemoryStore
@@ -98,10 +98,16 @@ def test_a_node_whose_storage_has_returned_is_not_fenced(node):
     assert node.fenced_at(lambda _: True) == math.inf
 
 
-@pytest.mark.parametrize(("agents", "expected"), [(1, 14), (2, math.inf)])
-def test_a_node_without_storage_gives_up_only_in_a_minority(node, agents, expected):
+@pytest.mark.parametrize(
+    ("agents", "has_plan", "expected"), [(1, True, 14), (2, True, math.inf), (1, False, math.inf)]
+)
+def test_a_node_without_storage_gives_up_only_in_a_minority_that_trains(
+    node, agents, has_plan, expected
+):
     async def wait():
         store = MemoryStore()
+        if has_plan:
+            await store.put(plan_key("job", 1), b"plan")
         for number in range(agents):
             await store.put(agent_key("job", number), b"record")
         await node.watch.until_outnumbered(store, {0, 1, 2})
@@ -121,3 +127,15 @@ def test_a_calm_node_finds_the_end_of_its_launch(node):
     node.folder.decide(End(0, "completed"))
     node.follow(1)
     assert node.ends == [End(0, "completed")]
+
+
+@pytest.mark.parametrize(("has_standby", "expected"), [(False, 150), (True, math.inf)])
+def test_controllers_that_have_resigned_are_not_lost(node, has_standby, expected):
+    async def wait():
+        store = MemoryStore()
+        if has_standby:
+            await store.put(controller_key("job", "controller0"), b"controller0")
+        await node.watch.until_controllers_are_lost(store)
+
+    node.watch._others_live = AsyncMock(return_value=False)
+    assert node.time_of(wait()) == expected

@@ -11,7 +11,13 @@ import psutil
 import pytest
 
 from everstep.elastic.linux import log_copier
-from everstep.elastic.linux.spool import flush_logs, last_line, open_spool, path_of
+from everstep.elastic.linux.spool import (
+    are_logs_blocked,
+    flush_logs,
+    last_line,
+    open_spool,
+    path_of,
+)
 from everstep.elastic.run_files.output import log_error
 from tests.e2e.torchrun.jobs import until
 
@@ -118,3 +124,17 @@ def test_output_continues_after_a_signal_to_the_copier(number):
         (copier,) = psutil.Process(process.pid).children()
         copier.send_signal(number)
         assert process.communicate(b"\n", 60)[0] == b"1\n2\n"
+
+
+def test_the_newest_logs_of_exited_processes_wait_for_room(tmp_path):
+    logs = [tmp_path / f"{number}.log" for number in range(log_copier.MOST_ENDED + 1)]
+    for log in logs:
+        log.symlink_to("/dev/full")
+        with os.fdopen(open_spool(log), "wb") as spool:
+            spool.write(b"kept\n")
+    assert not flush_logs(2.0)
+    assert not are_logs_blocked()
+    for log in logs:
+        log.unlink()
+    until(lambda: all(last_line(log) == "kept" for log in logs[1:]))
+    assert not logs[0].exists()

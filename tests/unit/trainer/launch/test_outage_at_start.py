@@ -15,6 +15,7 @@ from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.launch import start_watch
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.store.job_clock import HostClocks
+from everstep.trainer.launch import allocation_node
 from everstep.trainer.launch.allocation_exit import end_of_outage, tell_batch_script
 from everstep.trainer.launch.early_settings import read_with_code
 from everstep.trainer.launch.preflight import overlay_warning
@@ -111,3 +112,13 @@ def test_only_a_directory_outside_a_containers_volumes_gets_a_warning(monkeypatc
     monkeypatch.setattr(psutil, "disk_partitions", lambda **_: mounts)
     assert "overlay" in overlay_warning(Path("/shared2/run"))
     assert not overlay_warning(Path("/shared/new/run"))
+
+
+@pytest.mark.parametrize(("path", "is_broken"), [("/shared/run/x", False), ("/scratch/x", True)])
+def test_requeue_avoids_a_node_only_if_its_own_disk_is_full(monkeypatch, path, is_broken):
+    full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+    monkeypatch.setattr(allocation_node, "shown_node", Mock(side_effect=full))
+    work = Mock(is_late=False, facts=Mock(reason=""), has_trained=lambda: False)
+    work.membership.node_infos = [Mock(saved=5)]
+    allocation_node._serve(work, Mock(), 1, StartWatch([Path("/shared/run")], 1.0))
+    assert work.slurm_job.note_broken.called == is_broken

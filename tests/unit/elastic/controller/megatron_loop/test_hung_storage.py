@@ -1,11 +1,13 @@
 """The controller waits for storage, and gives up only the nodes on which it hangs alone."""
 
 import random
+from dataclasses import replace
 
 import pytest
 from megatron_stage import LIMITS, MegatronStage, shape_of
 
 from everstep.elastic.controller.saves import NO_SAVES
+from everstep.elastic.planning.job_shape import LaunchedNodes
 from everstep.elastic.protocol.messages import (
     CommandWatched,
     ConnectionLost,
@@ -186,3 +188,26 @@ def test_node_is_replaced_exactly_when_it_alone_has_held_up_the_job(stage, seed)
             assert bool(stage.sent(Quiesce)) == (len(alone) > TIMEOUT)
             if stage.sent(Quiesce):
                 break
+
+
+def test_stuck_thread_elsewhere_does_not_excuse_a_dead_mount():
+    stage = MegatronStage(shape_of(replicas=6), spares=4)
+    stage.commit(0)
+    hang(stage, TIMEOUT + 1, [1], [4])
+    assert "the storage of node1 alone" in stage.sent(Quiesce)[0].reason
+
+
+@pytest.mark.parametrize("launched", [None, LaunchedNodes(3, True, False)])
+def test_start_waits_for_an_agent_that_a_stall_keeps_from_registering(launched):
+    class WithoutLastAgent(MegatronStage):
+        def record(self, node, **fields):
+            if node < 2:
+                super().record(node, **fields)
+
+    stage = WithoutLastAgent(replace(shape_of(), launched=launched), runs=False)
+    del stage.lives[2]
+    hang(stage, LIMITS.spawn_timeout_seconds + LONG, others=[0, 1])
+    hang(stage, 5)
+    assert not stage.finish and not stage.controller.plans
+    stage.wait(LIMITS.spawn_timeout_seconds)
+    assert stage.finish or stage.controller.plans

@@ -1,0 +1,38 @@
+"""A job that ends during a stall waits for its journal, until a signal or a timeout."""
+
+import asyncio
+import threading
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from everstep.elastic.launch import last_writes
+from everstep.elastic.leader import background_writes
+
+
+@pytest.mark.parametrize("is_signaled", [False, True])
+def test_leader_says_that_it_waits_for_a_blocked_write(monkeypatch, is_signaled):
+    monkeypatch.setattr(background_writes, "END_SECONDS", 0.0)
+    answers = threading.Event()
+    patience = [600.0]
+
+    def notify(_at, _notice):
+        patience.append(0.0) if is_signaled else answers.set()
+
+    async def conclude():
+        recorder = Mock(write=answers.wait, notify=notify)
+        writes = background_writes.BackgroundWrites(recorder, lambda: 1.0)
+        return await writes.conclude(lambda: patience[-1])
+
+    problem = asyncio.run(conclude())
+    answers.set()
+    assert bool(problem) == is_signaled
+
+
+@pytest.mark.parametrize(("seconds", "signal_at", "looks"), [(600, 9, 4), (600, 2, 2), (0, 9, 0)])
+def test_launcher_waits_for_the_leader_to_resign(monkeypatch, seconds, signal_at, looks):
+    monkeypatch.setattr(last_writes, "LOOK_SECONDS", 0.0)
+    get = AsyncMock(side_effect=[b"leader"] * 3 + [None])
+    waits = last_writes.LastWrites(seconds, lambda: get.call_count >= signal_at, print)
+    asyncio.run(waits.await_journal(Mock(get=get), "job"))
+    assert get.call_count == looks
