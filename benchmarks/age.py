@@ -245,6 +245,7 @@ def _polls(scratch: Path) -> Table:
 
 def calls_per_poll(folder: Path, nodes: int, launches: int) -> int:
     """Count the calls on paths with which node 0 looks for new output in the last launch."""
+    folder.mkdir(exist_ok=True)
     for launch in range(launches):
         logs = WorkerLogs(folder, (0,))
         for gpu in range(GPUS_PER_NODE):
