@@ -31,6 +31,7 @@ from everstep.elastic.protocol.keys import (
     job_prefix,
     leader_key,
     start_key,
+    stop_key,
 )
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.polling import Changes
@@ -188,10 +189,13 @@ class LaunchWatch:
             agents = (await asyncio.wait_for(listing, ATTEMPT_SECONDS)).values
             absent = {n for n in range(self._nodes) if agent_key(self._job, n) not in agents}
             if has_majority(absent, self._nodes, launched):
-                # Before the first plan nothing trains, and a stall may keep agents from joining.
-                plans = store.get_prefix(job_prefix(self._job) + PLANS)
-                return bool((await asyncio.wait_for(plans, ATTEMPT_SECONDS)).values)
+                return await asyncio.wait_for(self._may_be_training(store), ATTEMPT_SECONDS)
         return False
+
+    async def _may_be_training(self, store: Store) -> bool:
+        """Agents are also absent if a stall keeps them from joining, and once the job is over."""
+        plans = await store.get_prefix(job_prefix(self._job) + PLANS)
+        return bool(plans.values) and await store.get(stop_key(self._job)) is None
 
     async def is_superseded(self, seconds: float) -> bool:
         """Return whether a later launch has the job. Waits up to `seconds` for the storage."""

@@ -33,6 +33,7 @@ async def main():
 
 asyncio.run(main())
 """
+UNTIL_TOLD = "until [ -e end ]; do echo $$ 0 $RANK >> ticks$NODE; sleep 0.5; done; echo Goodbye"
 PRINTING = """
 for step in $(seq 9999); do
     echo "rank $RANK at $step."; echo $$ $step $RANK >> ticks$NODE; sleep 0.5
@@ -70,4 +71,23 @@ def test_ranks_print_through_a_stall_and_every_line_arrives(tmp_path):
             lines = {f"rank {it.rank} at {it.step}." for it in job.ticks(node)}
             for log in job.files.run_dir / f"logs/node{node}-0.1.log", job.output_file(node):
                 job.wait_for(lambda log=log, lines=lines: lines <= {*log.read_text().splitlines()})
+        assert len(job.files.entries("plan")) == 1
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("count", [1, 2])
+def test_job_that_ends_in_a_stall_completes_and_loses_no_line(tmp_path, count):
+    with MountedJob(tmp_path, count) as job:
+        job.command = ["--no-python", "bash", "-c", UNTIL_TOLD]
+        job.start()
+        job.trains()
+        job.storage.set("stall")
+        (tmp_path / "end").touch()
+        job.wait_for(lambda: "The job is over, and waits" in job.output_file(0).read_text())
+        job.storage.heal()
+        for node, started in job.running.items():
+            assert started.process.wait(120) == 0, job.logs()
+            assert "Goodbye" in (job.files.run_dir / f"logs/node{node}-0.1.log").read_text()
+            assert "Goodbye" in job.output_file(node).read_text()
+        assert [it["outcome"] for it in job.files.entries("finish")] == ["completed"]
         assert len(job.files.entries("plan")) == 1

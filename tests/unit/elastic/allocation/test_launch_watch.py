@@ -11,7 +11,7 @@ from everstep.elastic.allocation import launch_watch
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import End
 from everstep.elastic.allocation.node_rendezvous import StartFolder
-from everstep.elastic.protocol.keys import agent_key, controller_key, plan_key
+from everstep.elastic.protocol.keys import agent_key, controller_key, plan_key, stop_key
 from everstep.elastic.run_files import polling
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.store.memory import MemoryStore
@@ -114,6 +114,17 @@ def test_a_node_without_storage_gives_up_only_in_a_minority_that_trains(
 
     node.stall()
     assert node.time_of(wait()) == expected
+
+
+def test_agents_that_have_left_a_finished_job_outnumber_nobody(node):
+    async def wait():
+        store = MemoryStore()
+        await store.put(plan_key("job", 1), b"plan")
+        await store.put(stop_key("job"), b"stop")
+        await node.watch.until_outnumbered(store, {0, 1, 2})
+
+    node.stall()
+    assert node.time_of(wait()) == math.inf
 
 
 @pytest.mark.parametrize(("is_calm", "looks"), [(True, 6), (False, 60)])
