@@ -87,12 +87,22 @@ class BatchJob:
             self.update(f"TimeLimit={self._time_limit}", "StartTime=now+5")
 
 
-def time_limit(course, _rng):
+def time_limit(course, rng):
     """The allocation's end is brought forward, as if its hours had passed."""
     hours, minutes, seconds = map(int, course.cluster.fields["RunTime"].split(":"))
     elapsed = 3600 * hours + 60 * minutes + seconds
-    course.cluster.update(f"TimeLimit={math.ceil((elapsed + NOTICE_SECONDS) / 60)}")
-    _await_next_allocation(course)
+    try:
+        course.cluster.update(f"TimeLimit={math.ceil((elapsed + NOTICE_SECONDS) / 60)}")
+    except AssertionError as error:
+        if "DB index" not in str(error):
+            raise
+        # Without accounting, Slurm refuses to update an allocation that it has taken a node from.
+        course.say("  The time limit has to wait for the next allocation.")
+        preempt(course, rng)
+        course.train_to(course.iteration + 2)
+        time_limit(course, rng)
+    else:
+        _await_next_allocation(course)
 
 
 def preempt(course, _rng):
