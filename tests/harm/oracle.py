@@ -12,7 +12,8 @@ from tests.harm.files import contains, files_in, planted, version
 from tests.harm.flags import Flags
 from tests.harm.journal import Journal
 
-SECRET = "made-up-7c41e09b5d"
+SECRET = "made-up-7c41e09b5d"[::-1]
+"""Reversed, since the copy of a job's code may include this file."""
 SECRETS = {"PLANTED_API_KEY": SECRET, "PLANTED_CHAT": f"https://chat.invalid/{SECRET}"}
 """For the job's environment. Only one of the names gives its secret away."""
 IN_RUN_DIR = (
