@@ -57,12 +57,17 @@ class SaveWriter:
             raise OSError(errno.EBUSY, "Other ranks have begun to save here", self.save)
 
     def _names(self) -> list[str]:
+        path = Path(self.save, WRITERS)
+        if not path.exists():
+            # An NFS client may remember that from before the first save.
+            refresh_names(Path(self.save))
+            refresh_names(path.parent)
         with suppress(FileNotFoundError):
-            return Path(self.save, WRITERS).read_text(errors="replace").split()
+            return path.read_text(errors="replace").split()
         return []
 
 
 def refresh_names(folder: Path) -> None:
-    """Make this node's NFS client forget the names that another node has removed from `folder`."""
+    """Make this node's NFS client see the names that other nodes have added or removed."""
     with suppress(OSError):
         os.listdir(folder)  # noqa: PTH208
