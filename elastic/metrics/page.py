@@ -62,7 +62,7 @@ class JobFeed(threading.Thread):
             self._is_wanted.wait(RETRY_SECONDS if self.problem else READ_SECONDS)
 
     def refresh(self) -> None:
-        """Have the new lines read. This waits briefly, unless an earlier read is still going on."""
+        """Have the new lines read. This waits briefly, unless an earlier read is still running."""
         is_idle = self._is_fresh.is_set()
         self._is_fresh.clear()
         self._is_wanted.set()

@@ -3,7 +3,7 @@
 While storage holds up a worker that the job waits for, any other may be waiting for that one. So
 the controller keeps saying so, and each time all deadlines begin anew, on every node. One deadline
 takes their place: if no rank moves for the collective timeout, and only a few nodes are affected,
-the job goes on without them. With more, nothing but waiting can help.
+the job continues without them. With more, nothing but waiting can help.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def stall_leader(course, _rng):
 
 
 def fill_quota_at_start(course, _rng):
-    """The save before a requeue has used up the quota, and somebody soon makes room."""
+    """The save before a requeue has used up the quota, and somebody soon frees space."""
     cluster = course.cluster
     running = course.iteration
     before = len(cluster.allocations)
@@ -39,7 +39,7 @@ def fill_quota_at_start(course, _rng):
     _next_call(course, "a write of the next start", "write", "/runs/gpt/")
     course.pause(FULL_SECONDS)
     cluster.storage.heal()
-    course.say("  The quota has room again.")
+    course.say("  The quota has free space again.")
     course.train_to(course.iteration + 1)
     assert len(cluster.allocations) == before + 1, f"The start gave up.\n{cluster.logs()}"
 
