@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from math import ceil
 
 import torch
 from torch import Tensor
@@ -18,6 +19,9 @@ SHAPES = ((64, 64, 64), (128, 128, 128), (33, 129, 65), (256, 64, 192))
 """The rows, columns and inner dimension of each matmul."""
 LARGE = (4096, 4096, 256)
 """A shape large enough to occupy all streaming multiprocessors of a GPU."""
+DISTINCT = 1031
+"""A larger product repeats its rows and columns after so many, which saves the host a second at
+each start. It is a prime, so that neighboring tiles differ and a wrong address bit still shows."""
 LARGEST_SUM = 256
 """The limit up to which integers are exact in bfloat16."""
 
@@ -58,7 +62,7 @@ def known_matmuls(dtype: torch.dtype, device: torch.device) -> Iterator[Matmul]:
     exact = min(torch.finfo(dtype).eps, torch.finfo(torch.float32).eps)
     for rows, columns, inner in SHAPES if device.type == "cpu" else (*SHAPES, LARGE):
         assert inner <= LARGEST_SUM
-        sizes = (rows, inner), (inner, columns)
+        sizes = (min(rows, DISTINCT), inner), (inner, min(columns, DISTINCT))
         integers = [torch.randint(-1, 2, size, generator=generator).double() for size in sizes]
         random = [
             torch.randn(size, generator=generator, dtype=torch.float64).to(dtype).double()
@@ -68,7 +72,15 @@ def known_matmuls(dtype: torch.dtype, device: torch.device) -> Iterator[Matmul]:
         # sums, another order of summation changes some by 36 such rounding errors.
         bound = inner**0.5 * (4 * torch.finfo(dtype).eps + 128 * exact)
         for (left, right), tolerance in ((integers, 0.0), (random, bound)):
-            expected = left @ right
             yield Matmul(
-                left.to(device, dtype), right.to(device, dtype), expected.to(device), tolerance
+                _repeated(left.to(device, dtype), rows, inner),
+                _repeated(right.to(device, dtype), inner, columns),
+                _repeated((left @ right).to(device), rows, columns),
+                tolerance,
             )
+
+
+def _repeated(block: Tensor, rows: int, columns: int) -> Tensor:
+    """Fill a matrix of the given size with copies of `block`."""
+    copies = block.repeat(ceil(rows / block.shape[0]), ceil(columns / block.shape[1]))
+    return copies[:rows, :columns].contiguous()

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from everstep.trainer.burn_in import matmuls
 from everstep.trainer.burn_in.checks import LONG, QUICK, check_device, check_exchange
 from everstep.trainer.burn_in.findings import Finding, Outcome, compared
 from everstep.trainer.burn_in.matmuls import known_matmuls
@@ -49,6 +50,18 @@ def test_what_is_no_number_is_wrong(value: float) -> None:
 
     for product in known_matmuls(torch.float32, CPU):
         assert product.wrong_element(multiply) is not None
+
+
+def test_the_large_matmul_shows_a_wrong_element_or_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(matmuls, "SHAPES", (matmuls.LARGE,))
+    for matmul in known_matmuls(torch.float32, CPU):
+        product = matmul.left @ matmul.right
+        product[-1, -1] += 1
+        # This names the first wrong element, so all others have passed.
+        found = matmul.wrong_element(lambda *_, product=product: product)
+        assert "in row 4095, column 4095" in str(found)
+        for lines in matmul.expected, matmul.expected.T:
+            assert not any(torch.equal(lines[0], lines[1 << bit]) for bit in range(12))
 
 
 @pytest.mark.parametrize("bit", [0, 17, 63])
