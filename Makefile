@@ -167,7 +167,7 @@ verify-megatron: $(if $(PRETRAIN_GPT),conda-install engine-install) ## Run evers
 	rm -rf runs/$@
 	PATH="$(abspath $(CONDA))/bin:$$PATH" CUDA_DEVICE_MAX_CONNECTIONS=1 $(call path,$(dir $(PRETRAIN_GPT))) \
 		python -m tests.emulator --gpus 4 --transformer-engine -- \
-		python -m everstep verify --nproc-per-node 4 --run-dir runs/$@ --set "health.burn_in='off'" $(PRETRAIN_GPT) $(SMALL_GPT)
+		python -m everstep verify --nproc-per-node 4 --run-dir runs/$@ $(PRETRAIN_GPT) $(SMALL_GPT)
 	@! grep -qE '"result":"(skipped|not_verified)"' runs/$@/verify.json \
 		|| { echo "Not every recovery could be verified with this Megatron. The table says why."; exit 1; }
 

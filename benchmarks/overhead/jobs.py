@@ -67,5 +67,5 @@ class Job:
                 "shard_optimizer": self.shards_optimizer,
             },
             "checkpoint": {"every_seconds": None},
-            "health": {"burn_in": "off", **{f"{name}_seconds": 300 for name in deadlines}},
+            "health": {f"{name}_seconds": 300 for name in deadlines},
         }

@@ -17,7 +17,7 @@ from tests.e2e.slurm.cluster import kill
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
-from tests.gpu.megatron_loop.jobs import NO_BURN_IN, TINY
+from tests.gpu.megatron_loop.jobs import TINY
 from tests.harm.oracle import SECRETS, no_harm
 from tests.mounts.storage import HERE, SharedStorage
 
@@ -53,7 +53,7 @@ class MountedJob(ExitStack):
         self.output_folder = folder
         self.running = {}
         self.options = [f"--nnodes={count}", f"--run-dir={self.files.run_dir}"]
-        self.options += [f"--set={each}" for each in (NO_BURN_IN, *settings)]
+        self.options += [f"--set={each}" for each in settings]
         self.command = ["--no-python", HERE / "ticking.sh"]
         path = os.pathsep.join(map(str, [os.environ["PATH"], *ETCD_FOLDERS]))
         self.environment = {"PATH": path, **SECRETS}

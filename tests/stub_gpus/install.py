@@ -11,9 +11,6 @@ CYCLES_PER_SECOND = 2e9
 def install():
     after_import("torch._C", lambda _: ctypes.PyDLL(os.environ["STUB_OPERATORS"]).install())
     after_import("torch", _replace_other_kernels)
-    # The burn-in runs its usual code, with no more arithmetic than a CPU can do in seconds.
-    after_import("everstep.trainer.burn_in.matmuls", lambda it: setattr(it, "LARGE", (256,) * 3))
-    after_import("everstep.trainer.burn_in.checks", lambda it: setattr(it, "LONG", it.QUICK))
     after_import(
         "everstep.trainer.burn_in.pair_rank", lambda it: setattr(it, "MESSAGE_BYTES", 1 << 20)
     )

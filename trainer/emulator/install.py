@@ -30,8 +30,24 @@ def install_stand_ins() -> None:
     after_import("everstep.trainer.launch.preflight", _count_gpus)
     after_import("everstep.trainer.launch.preflight", _find_kernels)
     after_import("everstep.trainer.own_loop.step.preload", _import_compiler)
-    # An emulated all-reduce takes a thousand times as long.
-    after_import("everstep.trainer.burn_in.all_reduce", lambda it: setattr(it, "REPEATS", 2))
+    _shrink_burn_in()
+
+
+def _shrink_burn_in() -> None:
+    """Let the tests of GPUs run their usual code, with only the arithmetic that suits a CPU."""
+
+    def change(module: str, **values: object) -> None:
+        after_import(f"everstep.trainer.burn_in.{module}", lambda it: vars(it).update(values))
+
+    def shorten(checks: Any) -> None:
+        checks.QUICK = checks.Thoroughness(products=10, memory=1 << 20, walks=2)
+        checks.LONG = checks.Thoroughness(products=20, memory=1 << 20, walks=8)
+
+    after_import("everstep.trainer.burn_in.checks", shorten)
+    change("matmuls", LARGE=(160, 160, 256), DISTINCT=67)
+    change("all_reduce", REPEATS=2)
+    # An emulated GPU's speed only tells how busy the host is.
+    change("findings", SLOWER=float("inf"))
 
 
 def _install_after(module: str, part: str) -> None:

@@ -4,9 +4,8 @@
 
 everstep, torchrun and nvidia-resiliency-ext's ft_launcher run the same script with the same flags
 on two ranks. The last rank is killed in the middle of a step, halfway between two checkpoints.
-everstep runs with its defaults, apart from the burn-in, whose matmuls take a CPU a minute. Its
-other rows have a snapshot of every step, and recover in place or with megatron.recovery=restart,
-each with and without a spare.
+everstep runs with its defaults. Its other rows have a snapshot of every step, and recover in place
+or with megatron.recovery=restart, each with and without a spare.
 
 torchrun and ft_launcher poll their ranks every 50 ms, and restart them from the checkpoint. Each
 launcher is a real command, with all its imports. They take turns, so that a change of the machine's

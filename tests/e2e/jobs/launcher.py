@@ -26,7 +26,6 @@ from typing import IO, Any
 import yaml
 
 from everstep.elastic.linux.system_calls import pidfd_open
-from everstep.trainer.emulator.environment import GPUS
 from tests.e2e.jobs.forked import Command, run_everstep
 
 IN_MODIFY, IN_MOVED_TO, IN_CREATE = 0x2, 0x80, 0x100
@@ -303,9 +302,6 @@ def run_job(
     patches: Sequence[Callable[[], None]] = (),
 ) -> Run:
     """Run the small job to its end with the given faults, or resume the one in `directory`."""
-    if GPUS in os.environ:
-        # On emulated GPUs, the large matmuls of the burn-in would take a minute of a CPU.
-        overrides = ["health.burn_in='off'", *overrides]
     directory.mkdir(parents=True, exist_ok=True)
     config = directory / "job.yaml"
     config.write_text(yaml.safe_dump(SMALL_JOB))

@@ -34,7 +34,7 @@ VALUES = FIRST_VALUES | {
     "args": f"{ARGS} {SAVES} --wieght-decay 0.1",
     "agent": {"workload": "job"},
     "controller": {"replicas": 1},
-    "job": {"health": {"burn_in": "off"}},
+    "job": {},
 }
 
 

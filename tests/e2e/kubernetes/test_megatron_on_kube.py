@@ -36,8 +36,6 @@ VALUES = FIRST_VALUES | {
         --train-iters 100000 --lr-decay-style constant
         --save /data/checkpoints --load /data/checkpoints --save-interval 100000""",
     "job": {
-        # The burn-in would take minutes on a CPU.
-        "health": {"burn_in": "off"},
         # For so small a model, dropping the replica would be faster.
         "megatron": {"damaged_replicas": "guest", "network_gbps": 1e12},
     },

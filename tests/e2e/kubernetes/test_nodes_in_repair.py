@@ -25,7 +25,7 @@ def job(cluster, drivers, tmp_path_factory):
         "gpusPerNode": 1,
         "args": f"{VALUES['args']} --tensor-model-parallel-size 1",
         "agent": {"workload": "job"},
-        "job": {"health": {"burn_in": "off"}},
+        "job": {},
     }
     files = tmp_path_factory.mktemp("repair")
     kubelet = Kubelet(cluster, NODES, files, gpus=1, environment=drivers.environment)

@@ -29,7 +29,7 @@ VALUES = FIRST_VALUES | {
     "args": f"""{shlex.join(EXAMPLE)} --num-layers 1 --micro-batch-size 1 --global-batch-size 2
         --tensor-model-parallel-size 1 --train-iters 100000 --lr-decay-style constant
         --save /data/checkpoints --load /data/checkpoints --save-interval 100000""",
-    "job": {"health": {"burn_in": "off"}},
+    "job": {},
 }
 
 

@@ -20,11 +20,11 @@ LONG_PACE_SECONDS = 10
 
 
 def script_of_the_manual(training_script):
-    """The page's first block, for a few nodes of one GPU. The burn-in would take them minutes."""
+    """The page's first block, for a few nodes of one GPU."""
     script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
     for pattern, replacement in {
         r"--nodes=\d+-\d+ --gpus-per-node=8": f"--nodes={NODES - 1}-{NODES} --gpus-per-node=1",
-        "--nnodes 32": f"--nnodes {NODES} --set \"health.burn_in='off'\"",
+        "--nnodes 32": f"--nnodes {NODES}",
         "pretrain_gpt.py": str(training_script),
     }.items():
         script, count = re.subn(pattern, replacement, script)

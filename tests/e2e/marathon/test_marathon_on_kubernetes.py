@@ -36,13 +36,12 @@ VOLUME = FIRST_VALUES["volume"]
 
 
 def values_of_the_manual(job):
-    """The page's first block, for a few nodes of one GPU. The burn-in would take them minutes."""
+    """The page's first block, for a few nodes of one GPU."""
     return FIRST_VALUES | {
         "nodes": NODES,
         "gpusPerNode": 1,
         "script": str(job.script),
         "args": " ".join(job.flags).replace(str(job.folder), VOLUME["path"]),
-        "job": {"health": {"burn_in": "off"}},
     }
 
 

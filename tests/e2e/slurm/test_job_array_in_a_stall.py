@@ -40,8 +40,7 @@ def submit(slurm, folder):
     slurm.environment |= slurm.storage.variables(slurm.environment)
     slurm.environment["PATH"] = f"{EVERSTEP.parent}:{os.environ['PATH']}"
     slurm.environment["ARGS"] = " ".join(flags)
-    settings = "--set \"health.burn_in='off'\""
-    script = array_script_of_the_manual(HERE / "pretrain_ticking.py", NODES, settings)
+    script = array_script_of_the_manual(HERE / "pretrain_ticking.py", NODES, settings="")
     for old, new in {
         f"%{NODES} ": f"%{NODES + 1} --output={shared}/slurm-%a.out ",
         "--run-dir run": f"--run-dir {shared}/run",

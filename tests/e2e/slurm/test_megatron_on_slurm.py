@@ -30,8 +30,8 @@ FLAGS = (
     LOCAL_LAYERS,
     f"--train-iters {STEPS} --save-interval 100 --eval-interval 100",
 )
-# The burn-in would take a minute of a CPU, and a rank that the test holds must not count as hung.
-SETTINGS = "--set \"health.burn_in='off'\" --set health.progress_floor_seconds=600"
+# A rank that the test holds must not count as hung.
+SETTINGS = "--set health.progress_floor_seconds=600"
 
 
 @pytest.fixture

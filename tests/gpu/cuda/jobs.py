@@ -12,8 +12,6 @@ KILLED_IN, BACK_AFTER, STEPS = 2, 5, 8
 PATIENCE_SECONDS = 120
 ON_GPUS = (
     *SHORT_QUARANTINE,
-    # Its large matmuls would take a minute of a CPU.
-    "health.burn_in='off'",
     f"health.progress_floor_seconds={PATIENCE_SECONDS}",
 )
 

@@ -1,11 +1,10 @@
-"""Every worker on a GPU runs the burn-in before it joins. Jobs on the emulator leave it out."""
+"""Every worker on a GPU runs the burn-in before it joins."""
 
 import pytest
 import torch
 
-from everstep.trainer.burn_in import matmuls
+from everstep.trainer.burn_in import checks
 from everstep.trainer.burn_in.admission import _wrong_matmul
-from everstep.trainer.burn_in.checks import Thoroughness, check_device
 from everstep.trainer.burn_in.findings import Outcome
 from tests.emulator.forking import call
 
@@ -13,12 +12,11 @@ pytestmark = pytest.mark.chaos
 
 
 def burn_in(multiply):
-    matmuls.LARGE = (512, 512, 256)
     torch.cuda.set_device(1)
     # As in a worker.
     torch.use_deterministic_algorithms(True)
     device, dtypes = torch.device("cuda", 1), (torch.bfloat16, torch.float32)
-    found = check_device(device, dtypes, Thoroughness(2, 1 << 20, 1), multiply)
+    found = checks.check_device(device, dtypes, checks.LONG, multiply)
     return [each.outcome for each in found]
 
 

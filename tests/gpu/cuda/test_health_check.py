@@ -11,8 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from everstep.elastic.store.etcd_members import reserved_port
-from everstep.trainer.burn_in import command, matmuls
-from everstep.trainer.burn_in.checks import Thoroughness
+from everstep.trainer.burn_in import command
 from everstep.trainer.emulator import hardware
 from tests.e2e.jobs.launcher import launch
 from tests.e2e.torchrun.jobs import until
@@ -33,8 +32,6 @@ IMPATIENT = (
 
 
 def check_gpus():
-    matmuls.LARGE = (64, 64, 64)
-    command.QUICK = Thoroughness(2, 1 << 20, 1)
     sys.argv[1:] = ["quick"]
     with redirect_stdout(io.StringIO()) as output:
         command.main()

@@ -22,10 +22,7 @@ from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, connections
 from tests.harm.oracle import SECRETS, no_harm
 
-# Its large matmuls would take a minute of a CPU.
-NO_BURN_IN = "health.burn_in='off'"
 SETTINGS = (
-    NO_BURN_IN,
     "health.quarantine_seconds=0.1",
     "health.lease_seconds=30",
     "health.leader_lease_seconds=30",
@@ -75,7 +72,6 @@ def run_job(
     transformer_engine=False,
     patches=(),
     options="--loop megatron",
-    burn_in=False,
     built_in="",
     damages=(),
 ):
@@ -91,8 +87,6 @@ def run_job(
     (folder / "processes").unlink(missing_ok=True)
     (reported := folder / "reports.jsonl").unlink(missing_ok=True)
     settings = (*SETTINGS, f"cluster.spare_devices={spares}", *settings)
-    if burn_in:
-        settings = [each for each in settings if each != NO_BURN_IN]
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
     environment = variables(MOST_GPUS, transformer_engine=transformer_engine)
     environment |= {reports.VARIABLE: str(reported), **connections(*flags), **SECRETS}

@@ -47,7 +47,6 @@ data: {{kind: text, path: text.txt}}
 train: {{steps: 3, global_batch_size: 1, micro_batch_size: 1, seq_length: {len(TEXT) - 1},
   dtype: float32, learning_rate: 0.003}}
 checkpoint: {{initial: "hf:base", every_steps: 2}}
-health: {{burn_in: "off"}}
 """
 
 

@@ -22,7 +22,7 @@ def break_link_in_step(folder, broken_step):
 
 def test_the_pair_test_names_the_node_and_a_spare_replaces_it(tmp_path, monkeypatch):
     monkeypatch.setenv(hardware.FOLDER, str(tmp_path / "hardware"))
-    monkeypatch.setattr(jobs, "SETTINGS", (jobs.NO_BURN_IN,))
+    monkeypatch.setattr(jobs, "SETTINGS", ())
     job = jobs.run_job(
         tmp_path,
         *jobs.TINY,

@@ -1,4 +1,4 @@
-"""By default, a GPU must pass the burn-in before it trains. The other tests switch that off."""
+"""By default, a GPU must pass the burn-in before it trains."""
 
 from pathlib import Path
 
@@ -13,8 +13,8 @@ WRONG_MATMULS = {
 
 
 def record_burn_ins():
-    """A patch: the burn-in writes to the file `findings`, and its largest matmul suits a CPU."""
-    from everstep.trainer.burn_in import admission, matmuls
+    """A patch: the burn-in writes to the file `findings`."""
+    from everstep.trainer.burn_in import admission
 
     check_device = admission.check_device
 
@@ -24,12 +24,12 @@ def record_burn_ins():
                 file.write(f"{device} {finding.check}: {finding.outcome.name}\n")
             yield finding
 
-    admission.check_device, matmuls.LARGE = recording, (256, 256, 256)
+    admission.check_device = recording
 
 
 def test_gpus_that_pass_the_burn_in_train_and_one_that_fails_is_kept_out(stock, tmp_path):
     faults, patches = [WRONG_MATMULS], [record_burn_ins]
-    job = run_job(tmp_path, *TINY, gpus=3, spares=1, faults=faults, patches=patches, burn_in=True)
+    job = run_job(tmp_path, *TINY, gpus=3, spares=1, faults=faults, patches=patches)
     check_same_bits(job, stock(*TINY, ranks=2))
     assert sorted((tmp_path / "findings").read_text().splitlines()) == [
         "cuda:0 memory: HEALTHY",

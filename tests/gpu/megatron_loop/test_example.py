@@ -14,7 +14,7 @@ from tests.gpu.megatron_loop.jobs import SETTINGS
 @pytest.mark.chaos
 def test_the_example_recovers_saves_and_exports(tmp_path):
     settings = shlex.join(f"--set={setting}" for setting in SETTINGS)
-    # Emulated GPUs need longer deadlines, and no burn-in.
+    # Emulated GPUs need longer deadlines.
     prelude = f"""everstep() {{
         if [ "$1" = megatron ]; then set -- megatron {settings} "${{@:2}}"; fi
         {shlex.quote(sys.executable)} -m everstep "$@"

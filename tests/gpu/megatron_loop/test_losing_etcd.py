@@ -19,7 +19,7 @@ from tests.e2e.jobs.launcher import launch_forked
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.e2e.torchrun.test_torchrun import lose
 from tests.emulator import ROOT
-from tests.gpu.megatron_loop.jobs import NO_BURN_IN, TINY
+from tests.gpu.megatron_loop.jobs import TINY
 from tests.gpu.megatron_loop.test_on_several_hosts import environment
 from tests.gpu.stock_megatron.oracle import words
 from tests.harm.oracle import no_harm
@@ -51,7 +51,7 @@ class Nodes(ExitStack):
         self.folder = folder
         self.running = {}
         # A rank that the test holds must not count as hung.
-        settings += (NO_BURN_IN, "health.progress_floor_seconds=600")
+        settings += ("health.progress_floor_seconds=600",)
         settings += (f"cluster.spare_devices={count - 1}",)
         self._options = f"--nnodes {count}", *(f"--set {each}" for each in settings)
         self.enter_context(no_harm(folder, "run", "--save save"))

@@ -59,7 +59,7 @@ runpy.run_path({str(launchers.SCRIPT)!r}, run_name="__main__")
 
 def start(folder, script, *words):
     (folder / "train.py").write_text(script)
-    options = "--json", "--run-dir=verify", "--set=health.burn_in='off'", "--nproc-per-node=1"
+    options = "--json", "--run-dir=verify", "--nproc-per-node=1"
     return subprocess.Popen(
         [sys.executable, "-m", "everstep", "verify", *options, *words],
         cwd=folder,

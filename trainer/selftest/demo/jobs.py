@@ -41,8 +41,6 @@ MODULES = {"torchrun": "torch.distributed.run", "everstep": "everstep"}
 SETTINGS = (
     # For so small a model, everstep would find it faster to drop the replica.
     "megatron.damaged_replicas=guest",
-    # A GPU that returns would be tested for a minute.
-    "health.burn_in=off",
 )
 ENVIRONMENT = {
     "CUDA_DEVICE_MAX_CONNECTIONS": "1",

@@ -25,7 +25,11 @@ from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, 
 STEPS_APART = 12
 MOST_GROWTH_MIB = 32
 """Less than the buffers of one communicator."""
-SHORT_WAITS = "health.quarantine_seconds=0.1", "health.heartbeat_timeout_seconds=20"
+SHORT_WAITS = (
+    launchers.NO_BURN_IN,
+    "health.quarantine_seconds=0.1",
+    "health.heartbeat_timeout_seconds=20",
+)
 NO_DROPOUT = "--hidden-dropout 0 --attention-dropout 0"
 
 

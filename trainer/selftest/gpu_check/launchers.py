@@ -49,13 +49,15 @@ class Launcher:
 def everstep(
     program: Sequence[str] = commands.EVERSTEP, *, settings: Sequence[str] = (), spares: int = 0
 ) -> Launcher:
-    """Return the everstep launcher, without the minute of burn-in after a kill."""
-    settings = "health.burn_in='off'", f"cluster.spare_devices={spares}", *settings
+    """Return the everstep launcher, with its defaults apart from `settings`."""
+    settings = f"cluster.spare_devices={spares}", *settings
     line = *program, "megatron", "--loop=megatron", *(f"--set={it}" for it in settings)
     return Launcher("everstep", lambda folder: (*line, f"--run-dir={folder}/run"), spares=spares)
 
 
-EVERSTEP = everstep()
+NO_BURN_IN = "health.burn_in='off'"
+"""The setting that saves a check the minute of burn-in after each kill."""
+EVERSTEP = everstep(settings=[NO_BURN_IN])
 
 
 def has_megatron_training() -> bool:

@@ -20,8 +20,6 @@ PATIENCE_SECONDS = 900
 SETTINGS = (
     "cluster.spare_devices=1",
     "parallel.min_replicas=2",
-    # Its large matmuls would take minutes of a CPU.
-    "health.burn_in='off'",
     # By default, each hang would take two minutes.
     "health.progress_floor_seconds=30",
 )

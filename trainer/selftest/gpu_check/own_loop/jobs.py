@@ -67,8 +67,7 @@ def grid(tensor: int, replicas: int) -> tuple[str, ...]:
 def alone(session: Session) -> Iterator[Row]:
     """Run a job of one worker over NCCL, in bfloat16 and with all numerical checks."""
     length = "train.steps=20", "checkpoint.every_steps=13", "train.learning_rate=0.0001"
-    # The large matmuls of the burn-in would take a minute on a CPU.
-    sizes = (*SMALL, NO_BURN_IN) if is_emulated() else LARGE
+    sizes = SMALL if is_emulated() else LARGE
     settings = (*grid(1, 1), *sizes, *length, "train.dtype=bfloat16")
     config = load(DEMO_CONFIG, settings)
     run = _run(session, "alone", settings)
