@@ -5,7 +5,7 @@ Slurm adds no node to a running job, so only a requeue replaces a lost one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 
 import msgspec
@@ -15,8 +15,19 @@ from everstep.elastic.controller.save_interval import DEVICE_SECONDS
 from everstep.elastic.planning.explain import few
 from everstep.health.formatting import duration
 
-QUEUE_SECONDS = 120.0
-"""The time for which Slurm holds back a requeued job."""
+EARLY_START = "StartTime=now+10"
+"""The change that spares a requeued job Slurm's hold of two minutes.
+
+The hold keeps the job's new credentials apart from the revoked ones. For that, slurmd only needs
+them to be from a later second, by slurmctld's clock, and then forgets the revocation
+(`cred_handle_reissue`, Slurm 22.05 to 26.05). Slurm starts no job until its processes and epilogs
+have ended on every node that is not down. It then imposes the hold unless the start time is still
+ahead (`batch_requeue_fini`), and so later than the revocation. Since the job makes this change
+before it exits, a slow epilog or a node's slow clock only brings back the hold. A node that was
+down may return at any time, so the hold never covered it.
+"""
+QUEUE_SECONDS = 30.0
+"""The usual time between two allocations, since Slurm looks at its queue only now and then."""
 FIRST_BACKOFF_SECONDS = 1800.0
 MAX_BACKOFF_SECONDS = 86_400.0
 BAD_SECONDS = 86_400.0
@@ -65,6 +76,21 @@ class RequeueRecord(msgspec.Struct, frozen=True):
         if not self.attempts:
             return 0.0
         return min(FIRST_BACKOFF_SECONDS * 2.0 ** (self.attempts - 1), MAX_BACKOFF_SECONDS)
+
+
+@dataclass(frozen=True, slots=True)
+class Requeue:
+    """How a run gets its next allocation."""
+
+    node_changes: tuple[str, ...] = ()
+    is_early: bool = False
+    is_routine: bool = False
+    """Whether the next job of a chain would do as well, without this job's part of the record."""
+
+    @property
+    def changes(self) -> tuple[str, ...]:
+        """The arguments for `scontrol update`. The start time is last, as it counts from then."""
+        return (*self.node_changes, EARLY_START) if self.is_early else self.node_changes
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,3 +185,13 @@ def after_allocation(
     if may_do_better and record.fruitless < MAX_FRUITLESS:
         return replace(record, fruitless=record.fruitless + 1)
     return None
+
+
+def next_requeue(record: RequeueRecord, node_changes: Sequence[str]) -> Requeue:
+    """Return how to requeue a job, whose `record` has counted the allocation that is ending."""
+    return Requeue(
+        tuple(node_changes),
+        # A job that only tries the same again keeps Slurm's hold, in which an outage may pass.
+        is_early=bool(node_changes) or not record.fruitless,
+        is_routine=not (node_changes or record.excluded or record.fruitless or record.attempts),
+    )

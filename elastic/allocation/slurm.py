@@ -231,8 +231,9 @@ def is_running(job: str) -> bool:
 def requeue(job: str, changes: Sequence[str] = ()) -> bool:
     """Requeue a job, which sends SIGTERM to its processes. Return whether Slurm agreed."""
     has_agreed = _ask("scontrol", "requeue", job) is not None
-    if has_agreed and changes:
-        _ask("scontrol", "update", f"JobId={job}", *changes)
+    # One at a time, so that a change that the site refuses costs no other.
+    for change in changes if has_agreed else ():
+        _ask("scontrol", "update", f"JobId={job}", change)
     return has_agreed
 
 

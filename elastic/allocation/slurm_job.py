@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from everstep.elastic.allocation import requeues, slurm
-from everstep.elastic.allocation.requeues import RequeueRecord, Training
+from everstep.elastic.allocation.requeues import Requeue, RequeueRecord, Training
 from everstep.elastic.allocation.time_limit import END_TIME, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
@@ -37,8 +37,9 @@ from everstep.health.events import FaultKind, Severity
 
 END_FILE = "EVERSTEP_END_FILE"
 """The environment variable with the file that receives the job's exit code, followed by `again` if
-the job is to be requeued. A second line may have changes for `scontrol update`. srun's own exit
-code is that of its worst task, and that task may have failed a week before the job ended."""
+the job is to be requeued. A second line may have changes for `scontrol update`. A third says
+`routine` if the next job of a chain may follow instead. srun's own exit code is that of its worst
+task, and that task may have failed a week before the job ended."""
 RESPAWN_SECONDS = 60.0
 """The time after a crash at which a GPU that has no new worker counts as broken."""
 
@@ -233,8 +234,8 @@ class SlurmJob:
         }
         return replace(record, bad_hosts=bad_hosts | record.bad_hosts)
 
-    def requeue(self, run: RunSpec, settings: SlurmConfig, outcome: Outcome) -> list[str] | None:
-        """Return the changes with which to requeue a job that has ended, or None to give up."""
+    def requeue(self, run: RunSpec, settings: SlurmConfig, outcome: Outcome) -> Requeue | None:
+        """Return how to requeue a job that has ended, or None to give up."""
         gpus_per_node = run.cluster.devices_per_node
         needed = math.ceil(run.shape.workers / gpus_per_node)
         # Slurm does not hand out a node again that it has given up on, so that is progress too.
@@ -274,7 +275,7 @@ class SlurmJob:
             # After a preemption, nobody makes the changes.
             record = replace(record, excluded=avoided | (record.excluded & partition.excluded))
         is_counted = self._store(record, excuses_outage=was_unlucky)
-        return changes if is_counted or has_progressed else None
+        return requeues.next_requeue(record, changes) if is_counted or has_progressed else None
 
     def count_unlucky_start(self) -> bool:
         """Return whether a start that has waited in vain for its storage gets another one."""
@@ -292,7 +293,7 @@ class SlurmJob:
             return
         record = requeues.after_allocation(self.record(), has_progressed=False, may_do_better=True)
         if record is not None and self._store(record):
-            slurm.requeue(self._id)
+            slurm.requeue(self._id, [requeues.EARLY_START])
 
 
 def _is_training(stats: JobStats) -> bool:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from everstep.elastic.allocation.node_membership import NODES_LOST, End
+from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.linux.threads import Threads
 from everstep.trainer.launch.exit_codes import REQUEUE
@@ -27,7 +27,7 @@ def end_of_outage(why: str, slurm: SlurmJob | None) -> End:
     return End(NODES_LOST, f"failed: {why} The job {then}.", again=again)
 
 
-def tell_batch_script(end: End, changes: Sequence[str], slurm: SlurmJob | None) -> int:
+def tell_batch_script(end: End, requeue: Requeue, slurm: SlurmJob | None) -> int:
     """Write the end file, or else do the requeue that it would have asked for.
 
     Returns the exit code, which is the last way to ask.
@@ -36,13 +36,14 @@ def tell_batch_script(end: End, changes: Sequence[str], slurm: SlurmJob | None) 
     if not path:
         return end.exit_code
     text = f"{end.exit_code:d} {'again' if end.again else ''}\n"
-    if changes:
-        text += f"{' '.join(changes)}\n"
+    if requeue.changes:
+        text += f"{' '.join(requeue.changes)}\n"
+        text += "routine\n" if requeue.is_routine else ""
     writing = Threads().submit(Path(path).write_text, text)
     try:
         writing.result(STORAGE_SECONDS if end.again else None)
     except OSError:
-        if end.again and slurm is not None and not slurm.requeue_now(changes):
+        if end.again and slurm is not None and not slurm.requeue_now(requeue.changes):
             # Without scontrol, as in a container, a file that is only slow is worth the wait.
             with suppress(OSError):
                 writing.result(min(max(0.0, slurm.limit.left), 3600.0))

@@ -30,6 +30,7 @@ from everstep.elastic.allocation.node_membership import (
     End,
 )
 from everstep.elastic.allocation.node_numbers import NodeNumbers
+from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm import end_if_script_is_lost
 from everstep.elastic.allocation.slurm_job import Outcome, SlurmJob
 from everstep.elastic.checkpoint.retries import retried
@@ -204,7 +205,7 @@ class _Participant:
         allocation = self._allocation
         ends_job = tells and not isinstance(end, _NodeLeft)
         self._ignore_signals()
-        end, changes = self._with_requeue(end) if ends_job else (end, [])
+        end, requeue = self._with_requeue(end) if ends_job else (end, Requeue())
         flush_logs()  # The outcome is the last line, even if stdout is another pipe.
         # Only srun merges the outputs. Elsewhere, users look for the outcome in node 0's.
         if tells or allocation.node or not allocation.is_slurm:
@@ -212,9 +213,9 @@ class _Participant:
                 line = f"{end.says}\n".encode(errors="replace")
                 os.write(self._stderr if tells else STDERR, line)
         flush_logs()  # A requeue ends the output.
-        code = tell_batch_script(end, changes, self._slurm) if ends_job else end.exit_code
+        code = tell_batch_script(end, requeue, self._slurm) if ends_job else end.exit_code
         if ends_job and allocation.node and allocation.is_slurm:
-            end_if_script_is_lost(os.environ, again=end.again, changes=changes)
+            end_if_script_is_lost(os.environ, again=end.again, changes=requeue.changes)
         return code
 
     def leave_for(self, error: OSError) -> int:
@@ -238,7 +239,7 @@ class _Participant:
         end = end_of_outage(why, slurm)
         self._watch.say(end.says)
         flush_logs()
-        return tell_batch_script(end, [], slurm) if slurm else end.exit_code
+        return tell_batch_script(end, Requeue(), slurm) if slurm else end.exit_code
 
     def participate(self, read_job: ReadJob) -> tuple[End, bool]:
         """Return the job's outcome, and whether this node must report it. Raises OSError."""
@@ -376,11 +377,11 @@ class _Participant:
             was_signaled=self._was_signaled,
         )
 
-    def _with_requeue(self, end: End) -> tuple[End, list[str]]:
-        """Decide whether Slurm is to requeue the job, and return the changes to make then."""
+    def _with_requeue(self, end: End) -> tuple[End, Requeue]:
+        """Decide whether Slurm is to requeue the job, and how."""
         jobs = [meeting.job for meeting in self._meetings if meeting.job is not None]
         if self._slurm is None or not jobs or end.is_final or end.exit_code in FINAL:
-            return end, []
+            return end, Requeue()
         config, run, _ = jobs[-1]
         code = end.exit_code
         before = max(info.saved for info in self._meetings[0].membership.node_infos)
@@ -391,18 +392,18 @@ class _Participant:
             was_unlucky=code == NODES_LOST or could_not_save,
             has_journal=self._has_journal and loop_of(config).resumes_on_fewer_nodes,
         )
-        changes: list[str] | None = [] if has_saved else None
+        requeue = Requeue(is_early=True) if has_saved else None
         with ErrorLog(run.logs).contained("Choosing the nodes for the requeue"):
-            changes = self._slurm.requeue(run, config.slurm, outcome)
+            requeue = self._slurm.requeue(run, config.slurm, outcome)
         says = end.says
-        if changes:
-            says += f" The job asks Slurm for {' '.join(changes)}."
-        elif changes is None and code != ExitCode.REFUSED:
+        if requeue and requeue.node_changes:
+            says += f" The job asks Slurm for {' '.join(requeue.node_changes)}."
+        elif requeue is None and code != ExitCode.REFUSED:
             says += " The job saved no new step, so it is not requeued."
-        end = replace(end, says=says, again=changes is not None)
+        end = replace(end, says=says, again=requeue is not None)
         if self._meetings[-1].membership.end is None:
             self._meetings[-1].folder.amend(end)
-        return end, changes or []
+        return end, requeue or Requeue()
 
 
 def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tuple[End, bool]:

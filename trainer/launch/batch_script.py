@@ -62,10 +62,10 @@ fi
 
 # A job that was cancelled, or that Slurm requeues by itself, is no longer RUNNING.
 if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$SLURM_JOB_ID")" = RUNNING ]; then
-  # The requeue signals this shell, which has yet to exclude broken nodes.
+  # The requeue signals this shell, which has yet to exclude broken nodes and ask for an early start.
   trap '' TERM
-  scontrol requeue "$SLURM_JOB_ID" && [ "$changes" ] &&
-    scontrol update "JobId=$SLURM_JOB_ID" $changes
+  scontrol requeue "$SLURM_JOB_ID" &&
+    for change in $changes; do scontrol update "JobId=$SLURM_JOB_ID" "$change"; done
 fi
 exit "$code"
 """

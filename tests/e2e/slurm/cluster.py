@@ -5,8 +5,10 @@ import re
 import shutil
 import socket
 import subprocess
+import time
 import uuid
 from contextlib import contextmanager, suppress
+from datetime import datetime
 
 import psutil
 
@@ -77,6 +79,13 @@ class Slurm:
 
     def job(self, number):
         return dict(re.findall(r"(\S+?)=(\S*)", self("scontrol", "show", "job", number)))
+
+    def shorten_hold(self, number):
+        """Spare a pending job Slurm's two minutes, where it could not do so itself."""
+        with suppress(ValueError):  # The time is Unknown.
+            eligible_at = datetime.fromisoformat(self.job(number)["EligibleTime"]).timestamp()
+            if eligible_at > time.time() + 30:
+                self("scontrol", "update", f"JobId={number}", "StartTime=now+5")
 
     def tasks(self, *nodes, having="SLURMD_NODENAME"):
         """The processes of jobs on these nodes, of those `having` an environment variable."""
@@ -161,6 +170,8 @@ def local_slurm(folder, node_count, has_gpus, storage=None):
     (folder / "gres.conf").write_text(
         f"Name=gpu File={folder}/gpu0 Flags=nvidia_gpu_env\n" if has_gpus else ""
     )
+    if subprocess.check_output(["slurmd", "-V"], text=True).split()[1] >= "24.05":
+        (folder / "cgroup.conf").write_text("CgroupPlugin=disabled\n")
     (folder / "slurm.conf").write_text(settings)
     (folder / "munge.key-file").write_bytes(os.urandom(256))
     slurm = Slurm(folder, storage)

@@ -49,11 +49,13 @@ def submit(slurm, job, *options, nodes=2, settings=(), wrapper=""):
 
 
 def start_next(slurm, job, number):
-    """Wait for a requeue, spare the job Slurm's two minutes, and return its new nodes."""
+    """Wait for a requeue, and return the job's new nodes."""
     until(lambda: slurm.job(number)["JobState"] != "RUNNING", job.logs, 600)
     assert ends(slurm, job, number)[0] == "PENDING", job.logs()
-    slurm("scontrol", "update", f"JobId={number}", "StartTime=now+2")
-    until(lambda: slurm.job(number)["JobState"] == "RUNNING", lambda: slurm.job(number))
+    if "down" in slurm("sinfo"):
+        # Without accounting, Slurm 22.05 refuses to update a job that has lost a node.
+        slurm.shorten_hold(number)
+    until(lambda: slurm.job(number)["JobState"] == "RUNNING", lambda: slurm.job(number), 90)
     return slurm.job(number)["NodeList"]
 
 

@@ -61,8 +61,8 @@ def check_failed_for_good(slurm, number):
 
 
 def start_again(slurm, number):
-    """Slurm would wait two minutes. In the second in which it ended, nodes refuse the job."""
-    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60", "StartTime=now+5")
+    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60")
+    slurm.shorten_hold(number)
     until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
 
 

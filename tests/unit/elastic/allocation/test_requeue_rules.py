@@ -17,6 +17,7 @@ from everstep.elastic.allocation.requeues import (
     after_allocation,
     horizon,
     hosts_to_avoid,
+    next_requeue,
     reason_to_grow,
 )
 from everstep.elastic.allocation.time_limit import TimeLimit
@@ -25,7 +26,7 @@ from everstep.elastic.store.job_clock import HostClocks
 DAY = 86_400.0
 RECORD = RequeueRecord().in_allocation("7", 4, 0.0)
 # Node d of four is lost, e is idle, and f runs another job.
-JOB = Training(frozenset("abc"), throughput=0.75, start_seconds=90.0, horizon_seconds=DAY)
+JOB = Training(frozenset("abc"), throughput=0.75, start_seconds=135.0, horizon_seconds=DAY)
 PARTITION = Partition(up=frozenset("abcef"), idle=frozenset("e"), held=frozenset("abc"))
 
 
@@ -111,6 +112,21 @@ def test_allocations_that_save_nothing_are_limited(may_do_better, expected):
         record = after_allocation(record, has_progressed=False, **ending)
     assert after_allocation(record, has_progressed=False, **ending) is None
     assert after_allocation(record, has_progressed=True, **ending).fruitless == 0
+
+
+@pytest.mark.parametrize(
+    ("fields", "node_changes", "changes", "is_routine"),
+    [
+        ({}, [], "StartTime=now+10", True),
+        ({"attempts": 1}, [], "StartTime=now+10", False),
+        ({"excluded": frozenset("d")}, [], "StartTime=now+10", False),
+        ({"fruitless": 1}, ["NumNodes=4"], "NumNodes=4 StartTime=now+10", False),
+        ({"fruitless": 1}, [], "", False),
+    ],
+)
+def test_only_a_repeated_try_keeps_slurms_hold(fields, node_changes, changes, is_routine):
+    requeue = next_requeue(structs.replace(RECORD, **fields), node_changes)
+    assert (" ".join(requeue.changes), requeue.is_routine) == (changes, is_routine)
 
 
 SINFO = """a|allocated|gpu:h100:8(S:0-1)|ib,rack1|main

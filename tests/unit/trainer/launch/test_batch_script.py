@@ -80,10 +80,15 @@ def test_start_that_gave_up_on_its_storage_is_requeued_without_an_end_file(start
     assert start("exit 5") == (5, False)
 
 
-def test_changes_are_made_after_the_requeue_has_signaled_the_script(start):
-    Path("scontrol").write_text('#!/bin/sh\nkill $PPID $$; echo "$@" >> asked\n')
-    start(r'printf "18 again\nNumNodes=2 ExcNodeList=n1,n2\n" > "$EVERSTEP_END_FILE"')
-    assert Path("asked").read_text() == "requeue 7\nupdate JobId=7 NumNodes=2 ExcNodeList=n1,n2\n"
+def test_each_change_is_tried_despite_the_requeues_signal_and_refusals(start):
+    Path("scontrol").write_text('#!/bin/sh\nkill $PPID $$; echo "$@" >> asked; [ $1 = requeue ]\n')
+    code, _ = start(r'printf "18 again\nExcNodeList=n1 StartTime=now+10\n" > "$EVERSTEP_END_FILE"')
+    assert code == 18
+    assert Path("asked").read_text().splitlines() == [
+        "requeue 7",
+        "update JobId=7 ExcNodeList=n1",
+        "update JobId=7 StartTime=now+10",
+    ]
 
 
 def test_a_script_of_the_users_own_is_warned_of_oom_kill_step(monkeypatch):

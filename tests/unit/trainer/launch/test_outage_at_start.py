@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from everstep.elastic.allocation import node_rendezvous
+from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.launch import start_watch
 from everstep.elastic.launch.start_watch import StartWatch
@@ -92,7 +93,7 @@ def test_exit_code_asks_for_some_requeues_if_nothing_else_can(
     (tmp_path / "allocations").touch()
     slurm.requeue_now = lambda _: False
     monkeypatch.setenv(END_FILE, str(tmp_path / "allocations/end"))
-    assert tell_batch_script(end_of_outage("", slurm), [], slurm) == code
+    assert tell_batch_script(end_of_outage("", slurm), Requeue(), slurm) == code
 
 
 @pytest.mark.parametrize(("wakeups", "hangs"), [(0, True), (1, True), (500, False)])
