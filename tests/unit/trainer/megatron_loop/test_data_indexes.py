@@ -68,13 +68,23 @@ def test_an_index_has_its_name_only_once_it_is_complete(
 ) -> None:
     seen: list[bool] = []
 
-    def look(_descriptor: int) -> None:
-        (partial,) = (tmp_path / "ours").glob("*.partial")
-        seen.append(partial.with_suffix("").with_suffix("").exists())
+    def rename(partial: Path, name: str) -> None:
+        seen.append(Path(name).exists())
+        assert partial.read_bytes() == stock_files[Path(name).name]
+        partial.rename(name)
 
-    monkeypatch.setattr(os, "fsync", look)
+    monkeypatch.setattr(Path, "replace", rename)
+    monkeypatch.setattr(os, "fsync", lambda _: pytest.fail("an index was synced"))
     assert build(tmp_path, "ours") == stock_files
     assert seen == [False] * sum(name.endswith(".npy") for name in stock_files)
+
+
+def test_index_that_a_lost_node_left_full_of_zeros_is_built_again(
+    tmp_path: Path, stock_files: dict[str, bytes]
+) -> None:
+    for path in (tmp_path / "stock").glob("*.npy"):
+        path.write_bytes(bytes(path.stat().st_size))
+    assert build(tmp_path, "stock") == stock_files
 
 
 def test_complete_indexes_are_reused_and_others_are_built_again(

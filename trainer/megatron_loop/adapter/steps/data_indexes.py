@@ -1,13 +1,15 @@
 """Keeps Megatron's cache of data indexes usable, at whatever moment rank 0 is killed.
 
 Megatron writes an index file in place, and trusts it as soon as it exists. This module gives a file
-its final name only when the file is complete. It also removes files that were truncated under plain
-torchrun, so that Megatron rebuilds them. The files' format is that of stock Megatron.
+its final name only when the file is complete. It also removes truncated files, so that Megatron
+rebuilds them. The files' format is that of stock Megatron.
+
+Like Megatron, it syncs nothing, since a blend has thousands of files. A node that loses power can
+thus leave a truncated file, as can any kill under torchrun.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import secrets
 from collections import defaultdict
@@ -36,8 +38,6 @@ def save(call: Call) -> None:
             with partial.open("wb") as file:
                 call.arguments["file"] = file
                 call()
-                file.flush()
-                os.fsync(file.fileno())
             # Another job with the same cache may have removed the file as a leftover.
             with suppress(FileNotFoundError):
                 partial.replace(given)
