@@ -6,6 +6,7 @@ import os
 import stat
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,8 +28,14 @@ class Readers(NamedTuple):
 
 def readers_of(paths: Iterable[str]) -> Readers:
     """Return who may read all of these files, and enter the directories that lead to them."""
-    files = {Path(os.path.realpath(path)) for path in paths}
-    folders = {folder for file in files for folder in file.parents}
+    # Thousands of files share a few directories, and each look may be a request to a file server.
+    real = cache(os.path.realpath)
+    files = {
+        Path(real(path)) if os.path.islink(path) else Path(real(path.parent), path.name)  # noqa: PTH114
+        for path in map(Path, paths)
+    }
+    parents = {file.parent for file in files}
+    folders = parents.union(*(parent.parents for parent in parents))
     groups = set()
     for path in files | folders:
         try:

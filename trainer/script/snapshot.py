@@ -32,7 +32,7 @@ from importlib.machinery import (
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_hexdigest
@@ -75,6 +75,29 @@ class Start(msgspec.Struct, frozen=True):
     """How often the script replaces itself with a new Python before it trains."""
     is_guessed: bool = False
     """Whether its read has failed, so that nobody knows what it imports or generates."""
+    shares_megatron: bool = False
+    """Whether its imports are expected to start no CUDA, so that the fork server can make them."""
+
+
+class Stamp(NamedTuple):
+    """What `stat` says about a file. Even an edit that restores its mtime changes this."""
+
+    size: int
+    mtime: float
+    ctime_ns: int
+    inode: int
+
+    @classmethod
+    def of(cls, file: str | int) -> Stamp:
+        """Return the stamp of a path or a descriptor. Raises OSError."""
+        found = os.stat(file)  # noqa: PTH116
+        return cls(found.st_size, found.st_mtime, found.st_ctime_ns, found.st_ino)
+
+
+def read_stamped(path: str) -> tuple[Stamp, bytes]:
+    """Return a file's stamp, and then its content. Raises OSError."""
+    with Path(path).open("rb", buffering=0) as file:
+        return Stamp.of(file.fileno()), file.readall()
 
 
 class Snapshot(msgspec.Struct, frozen=True):
@@ -101,6 +124,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     """Who else could read all of the files when the snapshot was completed."""
     libraries: str = ""
     """A digest of everstep and the installed Megatron at that time."""
+    stamps: dict[str, Stamp] = {}
+    """The stamps that the files had when they were read."""
 
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""
@@ -141,7 +166,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     def archive(self) -> bytes:
         """Return the snapshot as a ZIP file, from which a user can also extract the files."""
         content = io.BytesIO()
-        with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+        # Every start and every new worker would wait for compression, which saves only megabytes.
+        with zipfile.ZipFile(content, "w") as archive:
             archive.writestr(INDEX, msgspec.json.encode(msgspec.structs.replace(self, files={})))
             for path, text in self.files.items():
                 archive.writestr(f"files{path}", text)
@@ -168,6 +194,8 @@ class _Process:
     snapshot: Snapshot | None = None
     path = ""
     descriptor: int | None = None
+    held: Snapshot | None = None
+    """The snapshot in that file."""
 
 
 def is_guessed() -> bool:
@@ -188,11 +216,14 @@ def hold(snapshot: Snapshot) -> str:
 
     The file exists only in memory, so no /tmp cleaner removes it and a killed job leaves nothing.
     """
+    if snapshot is _Process.snapshot and snapshot is _Process.held:
+        os.environ[ARCHIVE] = _Process.path
+        return _Process.path
     release()
     _Process.descriptor = descriptor = memfd_create("code")
     with open(descriptor, "wb", closefd=False) as file:
         file.write(snapshot.archive())
-    _Process.snapshot = snapshot
+    _Process.snapshot = _Process.held = snapshot
     _Process.path = os.environ[ARCHIVE] = f"/proc/{os.getpid()}/fd/{descriptor}"
     return _Process.path
 
@@ -210,6 +241,7 @@ def release() -> None:
     if _Process.descriptor is not None:
         os.close(_Process.descriptor)
     _Process.snapshot, _Process.path, _Process.descriptor = None, "", None
+    _Process.held = None
     os.environ.pop(ARCHIVE, None)
 
 
@@ -319,11 +351,36 @@ def _get_code(loader: SourceFileLoader, name: str) -> CodeType | None:
     _show_in_tracebacks(loader.path)
     # Compiling a Megatron checkout takes seconds, so an unchanged file uses its cached bytecode.
     with suppress(OSError, SyntaxError):
-        if loader.get_data(loader.path) == kept:
-            code = _get_code_from_disk(loader, name)
-            if loader.get_data(loader.path) == kept:
-                return code
+        if stamp := _stamp_if_unchanged(loader.path, kept):
+            return _get_code_from_disk(_FileAsItWas(loader, kept, stamp), name)
     return compile(kept, loader.path, "exec", dont_inherit=True)
+
+
+def _stamp_if_unchanged(path: str, kept: bytes) -> Stamp | None:
+    snapshot = current()
+    stamp = Stamp.of(path)
+    if snapshot and snapshot.stamps.get(absolute(path)) == stamp:
+        return stamp
+    # The file may only have been touched, or be this host's copy.
+    stamp, content = read_stamped(path)
+    return stamp if content == kept else None
+
+
+class _FileAsItWas(SourceFileLoader):
+    """A loader that opens only the cached bytecode, so that no edit during the import counts."""
+
+    def __init__(self, loader: SourceFileLoader, kept: bytes, stamp: Stamp) -> None:
+        super().__init__(loader.name, loader.path)
+        # The loaders of packages such as beartype compile in their own way.
+        vars(self)["source_to_code"] = loader.source_to_code
+        self._kept = kept
+        self._stamp = stamp
+
+    def get_data(self, path: str) -> bytes:
+        return self._kept if path == self.path else super().get_data(path)
+
+    def path_stats(self, path: str) -> dict[str, float]:
+        return {"mtime": self._stamp.mtime, "size": self._stamp.size}
 
 
 def _is_around_files(snapshot: Snapshot, folder: str) -> bool:

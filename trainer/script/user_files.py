@@ -15,6 +15,7 @@ import sysconfig
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 from typing import Final
@@ -25,7 +26,7 @@ from everstep.elastic.config.limits import MOST_SCRIPT_BYTES, LimitExceeded, rea
 from everstep.elastic.linux.readers import readers_of
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script.libraries import libraries_digest
-from everstep.trainer.script.snapshot import Import, Snapshot, absolute
+from everstep.trainer.script.snapshot import Import, Snapshot, absolute, read_stamped
 
 # Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
 _IMPORT: Final = re.compile(
@@ -34,7 +35,7 @@ _IMPORT: Final = re.compile(
 _FROM: Final = re.compile(r"from[ \t]+([\w.]+)[\s\\]+\Z")
 _LONGEST_FROM: Final = 300
 _NAME: Final = re.compile(r"#.*|\bas\s+\w+|([\w.]+)")
-_NEVER_THE_USERS: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[2])
+_NEVER_THE_USERS: Final = (f"{sysconfig.get_path('stdlib')}/", f"{Path(__file__).parents[2]}/")
 _ALWAYS_IMPORTED: Final = "megatron.core"
 
 
@@ -81,6 +82,21 @@ def completed(
     )
 
 
+@lru_cache(maxsize=10_000)
+def _modules_in(source: bytes) -> tuple[str, ...]:
+    """Return the names that a file may import. A start follows them before and after its read."""
+    text = source.decode(errors="replace")
+    modules: list[str] = []
+    for match in _IMPORT.finditer(text):
+        names, quoted = match.groups("")
+        listed = [name for name in _NAME.findall(names) if name]
+        if before := _FROM.search(text, match.start() - _LONGEST_FROM, match.start()):
+            package = before[1]
+            listed = [package, *(f"{package.removesuffix('.')}.{name}" for name in listed)]
+        modules += [quoted] if quoted else listed
+    return tuple(modules)
+
+
 class _Search:
     """A search that follows import statements along a search path, without importing anything."""
 
@@ -89,10 +105,12 @@ class _Search:
         self._start = start
         self._roots = list(dict.fromkeys(map(absolute, search_path)))
         self._files, self._folders = dict(start.files), set(start.folders)
+        self._stamps = dict(start.stamps)
+        self._followed: set[tuple[str, tuple[str, ...]]] = set()
         self._specs: dict[tuple[str, tuple[str, ...]], ModuleSpec | None] = {}
         # `pip install --target` installs packages into directories of any name.
-        others = (Path(root) for root in self._roots if root != start.home)
-        self._installed = {root for root in others if any(root.glob("*.dist-info"))}
+        others = (root for root in self._roots if root != start.home)
+        self._installed = {root for root in others if any(Path(root).glob("*.dist-info"))}
 
     def extended(self, paths: Sequence[str], modules: Sequence[str]) -> Snapshot:
         """Add `paths`, `modules` and their imports to the user's code snapshot, and return it."""
@@ -107,37 +125,40 @@ class _Search:
                 name = self._name(path)
                 imported[path if name in imported else name] = path
             # A script may be a symlink, and Python then imports from the directory of its target.
-            folder = Path(self._start.home) if path == self._start.entry else Path(path).parent
-            if self.is_users(str(folder / "__init__.py")):
-                self._read_folder(folder)
+            folder = self._start.home if path == self._start.entry else path.rpartition("/")[0]
+            if folder not in self._folders and self.is_users(f"{folder}/__init__.py"):
+                self._read_folder(Path(folder or "/"))
             waiting += self._imports(path)
         folders = frozenset(self._folders)
-        return replace(self._start, files=self._files, folders=folders, imported=imported)
+        return replace(
+            self._start, files=self._files, folders=folders, imported=imported, stamps=self._stamps
+        )
 
     def is_users(self, path: str) -> bool:
         """Return whether a file is Python source that is not part of an installed package."""
-        file = Path(path)
+        # pathlib would take longer for these thousands of paths than reading the files does.
         return (
-            file.suffix == ".py"
-            and not {"site-packages", "dist-packages"} & set(file.parts)
-            and not any(file.is_relative_to(folder) for folder in _NEVER_THE_USERS)
-            and self._root(file) not in self._installed
+            path.endswith(".py")
+            and not {"site-packages", "dist-packages"} & set(path.split("/"))
+            and not path.startswith(_NEVER_THE_USERS)
+            and self._root(path) not in self._installed
         )
 
-    def _root(self, file: Path) -> Path | None:
-        return next((parent for parent in file.parents if str(parent) in self._roots), None)
+    def _root(self, path: str) -> str | None:
+        above = (root for root in self._roots if path.startswith(f"{root.rstrip('/')}/"))
+        return max(above, key=len, default=None)
 
     def _name(self, path: str) -> str:
         if path == self._start.entry:
             return Path(path).name
-        root = self._root(Path(path))
-        return str(Path(path).relative_to(root)) if root else path
+        root = self._root(path)
+        return path.removeprefix(root).lstrip("/") if root else path
 
     def _read(self, path: str) -> bool:
         """Add a file to the snapshot if it is readable, and return whether the snapshot has it."""
         if path not in self._files and Path(path).is_file():
             with suppress(OSError):
-                self._files[path] = Path(path).read_bytes()
+                self._stamps[path], self._files[path] = read_stamped(path)
         return path in self._files
 
     def _read_folder(self, folder: Path, above: tuple[Path, ...] = ()) -> None:
@@ -157,20 +178,14 @@ class _Search:
                         self._read_folder(Path(entry.path), (*above, real))
 
     def _imports(self, path: str) -> Iterator[str]:
-        """Yield the user's files that the source of a file imports."""
-        text = self._files[path].decode(errors="replace")
-        for match in _IMPORT.finditer(text):
-            (names, quoted), at = match.groups(""), match.start()
-            listed = [name for name in _NAME.findall(names) if name]
-            if before := _FROM.search(text, at - _LONGEST_FROM, at):
-                package = before[1]
-                listed = [package, *(f"{package.removesuffix('.')}.{name}" for name in listed)]
-            for module in [quoted] if quoted else listed:
-                name = module.lstrip(".")
-                if not (level := len(module) - len(name)):
-                    yield from self._resolve(name)
-                elif level <= len(Path(path).parents):
-                    yield from self._resolve(name, (str(Path(path).parents[level - 1]),))
+        """Yield the user's files that a file imports, except by the same name as an earlier one."""
+        for module in _modules_in(self._files[path]):
+            name = module.lstrip(".")
+            level = len(module) - len(name)
+            within = (path.rsplit("/", level)[0] or "/",) if level else ()
+            if level <= path.count("/") and (name, within) not in self._followed:
+                self._followed.add((name, within))
+                yield from self._resolve(name, within)
 
     def _resolve(self, module: str, within: tuple[str, ...] = ()) -> Iterator[str]:
         """Yield the user's files that importing a module runs, including its parent packages."""
