@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import filecmp
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -21,6 +23,11 @@ from everstep.trainer.config.script import Form, Script
 from everstep.trainer.megatron_loop.base import variables
 
 _PYTHON: Final = re.compile(r"(.*/)?python[\d.]*")
+_SHEBANG: Final = re.compile(r"""#!/bin/sh\n'''exec' (.+) "\$0" "\$@"\n|#!(.+)""")
+"""pip and uv write the first form if Python's path is long or has spaces."""
+_OWN_FOLDER: Final = '"$(dirname -- "$(realpath -- "$0")")"'
+"""How that path begins in a relocatable environment of uv."""
+_SHEBANG_BYTES: Final = 8192
 WRAPPER_SECONDS: Final = 60.0
 
 
@@ -55,6 +62,41 @@ def _in_program(program: str, arguments: Sequence[str]) -> Script:
     # The wrapper may enter another environment. It may also work only on the compute nodes.
     prefix = python_prefix(words[: at + 1]) or python_prefix(words[at : at + 1])
     return script if prefix == os.path.realpath(sys.prefix) else whole
+
+
+def as_python_file(script: Script) -> Script:
+    """Return a program as a Python file if our Python would run it, and else leave it as it is."""
+    path = shutil.which(script.path) if script.is_program else None
+    # A program that is given another Python is a wrapper, and does not train itself.
+    if path is None or any(map(_PYTHON.fullmatch, script.arguments)):
+        return script
+    python = _interpreter_of(Path(path))
+    if not (python and _is_our_python(python)):
+        return script
+    return replace(script, path=str(Path(path).absolute()), is_program=False)
+
+
+def _interpreter_of(program: Path) -> str | None:
+    """Return the interpreter that a program's first lines name, unless they give it options."""
+    try:
+        with program.open("rb") as file:
+            found = _SHEBANG.match(os.fsdecode(file.read(_SHEBANG_BYTES)))
+        line = (found[1] or found[2]) if found else ""
+        words = shlex.split(line.replace(_OWN_FOLDER, shlex.quote(str(program.resolve().parent))))
+    except (PermissionError, ValueError):
+        return None
+    match [word for word in words if word != "-u"]:
+        case [python] | ["/usr/bin/env" | "/bin/env", python] | ["/usr/bin/env", "-S", python]:
+            return shutil.which(python)
+    return None
+
+
+def _is_our_python(python: str) -> bool:
+    if python == sys.executable:
+        return True
+    # Versions may share a prefix, and environments may share a binary.
+    is_same_binary = filecmp.cmp(python, sys.executable)
+    return is_same_binary and python_prefix((python,)) == os.path.realpath(sys.prefix)
 
 
 @cache

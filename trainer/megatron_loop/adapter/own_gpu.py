@@ -33,9 +33,16 @@ def local_rank(variables: Mapping[str, str] = os.environ) -> int:
     return 0 if is_alone else int(variables.get("LOCAL_RANK", 0))
 
 
-def install(variables: Mapping[str, str] = os.environ) -> None:
-    """Patch this process for good. torchrun's `variables` may change with each plan."""
+def install(variables: Mapping[str, str] = os.environ, index: int | None = None) -> None:
+    """Patch this process for good. torchrun's `variables` may change with each plan.
+
+    A standby has none yet, so it gives its GPU's `index`.
+    """
     when_imported("torch", partial(_patch_torch, variables))
+    torch = sys.modules.get("torch")
+    if index is not None and torch is not None and torch.cuda.is_initialized():
+        # A preloaded library has started CUDA, which would leave the process on GPU 0.
+        _select_default({"LOCAL_RANK": str(index)})
     plain = spawn.get_preparation_data
 
     def preparation_data(name: str) -> dict[str, Any]:
@@ -101,13 +108,16 @@ def _patch_torch(variables: Mapping[str, str]) -> None:
             )
         plain_set(device)
 
-    def select_default() -> None:
-        # `set_device` would create the context, before the script has set all of its variables.
-        if local_rank(variables) < plain_count():
-            cuda._maybe_exchange_device(local_rank(variables))
-
     vars(cuda).update(device_count=device_count, set_device=set_device)
-    cuda._lazy_call(select_default)
+    cuda._lazy_call(partial(_select_default, variables))
+
+
+def _select_default(variables: Mapping[str, str]) -> None:
+    from torch import cuda
+
+    # `set_device` would create the context, before the script has set all of its variables.
+    if local_rank(variables) < cuda.device_count():
+        cuda._maybe_exchange_device(local_rank(variables))
 
 
 def _calling_line() -> str:

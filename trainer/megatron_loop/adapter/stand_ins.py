@@ -16,6 +16,7 @@ from everstep.health.formatting import gist
 from everstep.trainer.megatron_loop.adapter import imports, preloading
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 from everstep.trainer.megatron_loop.base.children import Child
+from everstep.trainer.script.entry_point import own_package
 
 _DRIVER_SECONDS: Final = 60.0
 _ASSUMED_GPU: Final = SimpleNamespace(
@@ -72,12 +73,12 @@ class StandIns:
             get_device_properties=lambda device=None: gpu,
             get_device_capability=lambda device=None: (gpu.major, gpu.minor),
             mem_get_info=lambda device=None: (gpu.total_memory, gpu.total_memory),
+            current_device=lambda: 0,
             set_device=lambda device: None,
             synchronize=lambda device=None: None,
         )
         self._answer_script("is_available", is_available)
         self._answer_script("device_count", gpu.count or 1, is_guess=not gpu.count)
-        self._answer_script("current_device", 0)
         if not gpu.count:
             # Megatron requires this variable on the assumed GPU, but not on older ones.
             os.environ["CUDA_GRAPHS_USE_NODE_PRIORITY"] = "1"
@@ -110,7 +111,7 @@ class StandIns:
             if name == "is_available" and caller.f_code.co_name == "initialize_megatron":
                 # It insists on a GPU, as do its copies, but is stopped before it uses one.
                 return True
-            if imports.is_library(module) or "-packages/" in file:
+            if _is_library(module, file):
                 return plain()
             if is_guess:
                 self.missed = "a GPU"
@@ -118,6 +119,12 @@ class StandIns:
             return answer
 
         setattr(torch.cuda, name, answering)
+
+
+def _is_library(module: str, file: str) -> bool:
+    own = "__main__", own_package(sys.modules["__main__"].__package__)
+    is_installed = "-packages/" in file and module.partition(".")[0] not in own
+    return is_installed or imports.is_library(module)
 
 
 def _new_fake_group(call: Call) -> Any:

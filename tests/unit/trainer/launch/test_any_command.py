@@ -1,5 +1,6 @@
 """torchrun's forms of a command, and commands that do not call Megatron's `pretrain`."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 from everstep.elastic.faults.parsing import fault_of
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.launch.loops import loop_of
-from everstep.trainer.launch.megatron.command_form import script_of
+from everstep.trainer.launch.megatron.command_form import as_python_file, script_of
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
@@ -62,6 +63,44 @@ def test_the_script_after_a_wrapper_is_found(tmp_path, wrapper):
 def test_any_other_program_keeps_its_command_line(words):
     script = script_of(PROGRAM, words[0], words[1:])
     assert script.is_program and list(script.command("python")) == words
+
+
+def install(monkeypatch, first_lines):
+    Path("bin").mkdir()
+    Path("bin/train").write_text(f"{first_lines}\nopen('ran', 'w')")
+    Path("bin/train").chmod(0o755)
+    Path("our env").symlink_to(sys.prefix)
+    Path("other/bin").mkdir(parents=True)
+    Path("other/bin/python").symlink_to(real := Path(sys.executable).resolve())
+    Path("other/pyvenv.cfg").write_text(f"home = {real.parent}")
+    monkeypatch.setenv("PATH", f"{Path.cwd()}/bin:{sys.prefix}/bin", prepend=os.pathsep)
+
+
+def through_shell(python):
+    return f"""#!/bin/sh\n'''exec' {python} "$0" "$@"\n' '''"""
+
+
+@pytest.mark.parametrize(
+    ("first_lines", "is_ours"),
+    [
+        (f"#!{sys.executable}", True),
+        ("#! /usr/bin/env python3", True),
+        ("#!/usr/bin/env -S python -u", True),
+        (through_shell('"our env/bin/python"'), True),
+        (through_shell('"$(dirname -- "$(realpath -- "$0")")"/\'../our env/bin/python\''), True),
+        (through_shell("other/bin/python"), False),
+        (f"#!{sys.executable} -E", False),
+        ("#!/missing/python", False),
+        ("#!/bin/sh", False),
+        ("#!/it's", False),
+        ("\x7fELF\0", False),
+    ],
+)
+def test_a_program_is_a_script_only_if_our_python_runs_it(monkeypatch, first_lines, is_ours):
+    install(monkeypatch, first_lines)
+    program = script_of(PROGRAM, "train", ["-x"])
+    script = Script(str(Path("bin/train").absolute()), ("-x",), 0)
+    assert as_python_file(program) == (script if is_ours else program)
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from everstep.trainer.launch.megatron.flags import read_flags
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.model import in_subprocess
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import snapshot, user_files
 from everstep.trainer.script.execs import parse_exec
 from tests.measuring import in_a_new_process
 
@@ -124,6 +124,22 @@ def test_a_script_that_both_loops_refuse_changes_no_file():
     with pytest.raises(ValueError, match="NameError"):
         Launch(broken.path, [], 2, is_dry_run=True).job()
     assert files() == before
+
+
+def test_a_library_gets_the_current_gpu_and_a_commands_own_package_sees_cuda(monkeypatch):
+    monkeypatch.setattr(in_subprocess, "_ask", in_a_new_process)
+    Path("site-packages").mkdir()
+    Path("site-packages/kernels.py").write_text(
+        "from torch import cuda\nassert not cuda.is_available()\n"
+        "cuda.get_device_properties(cuda.current_device()).major"
+    )
+    Path("site-packages/team.py").write_text(
+        f"import torch, kernels\nassert torch.cuda.is_available()\ndef main(): {TRAINS}"
+    )
+    source = "sys.path.append('site-packages')\nfrom team import main\n"
+    source += "if __name__ == '__main__':\n    sys.exit(main())\n"
+    snapshot.hold(user_files.of_script(script(source).path))
+    assert "own training loop" in finding(source)
 
 
 def test_checks_for_a_gpu_and_gloo_groups_do_not_stop_the_read():

@@ -37,7 +37,7 @@ class Owners:
         code = snapshot.current()
         self._files, self._entry = (code.files, code.entry) if code else ({}, "")
         self.package: str | None = None
-        """The package of a script that runs with -m, which is the user's even if installed."""
+        """The package of a console script, or after -m, which is the user's even if installed."""
         # What `sitecustomize` has loaded is part of the interpreter, wherever its files are.
         first = takewhile(lambda name: not is_library(name), [*sys.modules])
         self._of_interpreter = {"everstep", *sys.stdlib_module_names, *map(package_of, first)}

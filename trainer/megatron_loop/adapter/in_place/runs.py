@@ -25,6 +25,7 @@ from everstep.trainer.megatron_loop.adapter.in_place import cleanup
 from everstep.trainer.megatron_loop.adapter.in_place.modules import Modules
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, package_of
 from everstep.trainer.megatron_loop.adapter.in_place.settings import Settings
+from everstep.trainer.script.entry_point import own_package
 from everstep.trainer.script.registered_state import registered
 
 _OF_PLAN: Final = frozenset({"RANK", "WORLD_SIZE", "EVERSTEP_WARM_UP"})
@@ -54,7 +55,7 @@ class ScriptRuns:
     def begin(self, module: str | None) -> None:
         """Note the state to which `undo` returns. `module` is the script's name with -m."""
         if self._settings is None:
-            self._owners.package = module and package_of(module)
+            self._owners.package = own_package(module)
             self._follow_imports()
             self._follow_exit_handlers()
             self._follow_programs()
