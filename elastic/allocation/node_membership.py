@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
 from ipaddress import ip_address, ip_interface
 from operator import attrgetter
 from statistics import median_low
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from everstep.elastic.launch.agreed_settings import describe_differences
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.elastic.store.job_address import JobAddress
@@ -20,6 +22,12 @@ SERVERS = 3
 MOST_SKEW_SECONDS = 10.0
 REFUSED, NODES_LOST = 2, 5
 """The exit codes of a job that was refused, and of a job that lost too many nodes."""
+SAME_RUN_DIR = (
+    "All nodes must see that directory, and have the same --run-dir and --save, so neither may "
+    "contain a time that each node works out for itself."
+)
+SettingsOf = Callable[[str], dict[str, Any] | None]
+"""Returns the settings that have a digest, if they are known."""
 
 
 class NodeInfo(msgspec.Struct, frozen=True):
@@ -104,7 +112,11 @@ class NodeMembership(msgspec.Struct, frozen=True):
 
 
 def verdict(
-    infos: Sequence[NodeInfo], missing: Sequence[NodeState], needed: int | None, where: str
+    infos: Sequence[NodeInfo],
+    missing: Sequence[NodeState],
+    needed: int | None,
+    where: str,
+    settings_of: SettingsOf = lambda _: None,
 ) -> End | None:
     """Return why the job cannot start on the nodes that joined, or None if it can.
 
@@ -112,7 +124,7 @@ def verdict(
     with fewer. `missing` are the allocated nodes that did not join. `where` is a phrase for the
     error message that names the rendezvous directory.
     """
-    if problems := list(_problems(infos)):
+    if problems := list(_problems(infos, settings_of)):
         return End(REFUSED, "refused: " + "\n".join(few(problems)), is_final=True)
     allocated = len(infos) + len(missing)
     if needed is not None and allocated < needed:
@@ -131,8 +143,8 @@ def verdict(
         return End(NODES_LOST, f"Nodes were lost before the job started: {names}.", again=True)
     return End(
         REFUSED,
-        f"refused: {names} did not register {where}. All nodes must see that directory. If the "
-        "nodes are only late, raise health.spawn_timeout_seconds.",
+        f"refused: {names} did not register {where}. {SAME_RUN_DIR} If the nodes are only "
+        "late, raise health.spawn_timeout_seconds.",
         is_final=True,
     )
 
@@ -217,7 +229,7 @@ def reachable(infos: Sequence[NodeInfo]) -> tuple[NodeInfo, ...]:
     return tuple(found)
 
 
-def _problems(infos: Sequence[NodeInfo]) -> Iterator[str]:
+def _problems(infos: Sequence[NodeInfo], settings_of: SettingsOf = lambda _: None) -> Iterator[str]:
     if len(versions := _by("version", infos)) > 1:
         listed = "; ".join(f"{version} on {names}" for version, names in versions.items())
         yield (
@@ -227,10 +239,12 @@ def _problems(infos: Sequence[NodeInfo]) -> Iterator[str]:
     elif problems := _by("problem", (info for info in infos if info.problem)):
         yield from (f"On {names}: {problem}" for problem, names in problems.items())
     elif len(jobs := _by("settings", infos)) > 1:
-        yield (
-            f"The settings, GPUs or data differ between {' and '.join(few(jobs.values()))}. Give "
-            "all nodes the same files and the same number of GPUs."
+        summary = (
+            f"The settings, GPUs or data differ between {' and '.join(few(jobs.values()))}. Only "
+            "the names of logs and experiments may differ, so work out other values once, and "
+            "pass them to all nodes."
         )
+        yield "\n  ".join([summary, *few(_first_differences(infos, settings_of))])
     elif 0 < len(alone := [info.name for info in infos if _is_loopback(info)]) < len(infos):
         yield f"Only a loopback address was found on {', '.join(few(alone))}. Set cluster.network."
     behind, ahead = (pick(infos, key=attrgetter("ahead")) for pick in (min, max))
@@ -239,6 +253,19 @@ def _problems(infos: Sequence[NodeInfo]) -> Iterator[str]:
             f"The clock of {ahead.name} is {skew:.0f} s ahead of the clock of {behind.name}, but "
             f"at most {MOST_SKEW_SECONDS:g} s are allowed. Synchronize both with NTP."
         )
+
+
+def _first_differences(infos: Sequence[NodeInfo], settings_of: SettingsOf) -> list[str]:
+    one = infos[0]
+    other = next(info for info in infos if info.settings != one.settings)
+    its_settings = settings_of(one.settings)
+    others_settings = settings_of(other.settings)
+    if its_settings is None or others_settings is None:
+        return []
+    # Several nodes may have one host's name.
+    return describe_differences(
+        f"node{one.node}", its_settings, f"node{other.node}", others_settings
+    )
 
 
 def _by(field: str, infos: Iterable[NodeInfo]) -> dict[str, str]:

@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 from uuid import uuid4
 
 import msgspec
@@ -165,6 +165,25 @@ class StartFolder:
                 time.sleep(_look_seconds(nodes))
         return sorted(map(int, filter(str.isdecimal, names_in(self.path / "survivors"))))
 
+    def show_settings(self, allocation: Allocation, digest: str, settings: dict[str, Any]) -> None:
+        """Publish the settings behind a card's digest, so that a refusal can name a difference.
+
+        Cards are read over and over, and a command may be long, so equal nodes share one file.
+        """
+        path = self._cards(allocation) / f"{digest}.settings"
+        with suppress(OSError):
+            if not path.exists():
+                path.parent.mkdir(parents=True, exist_ok=True)
+                with path.open("xb") as file:
+                    file.write(msgspec.json.encode(settings))
+
+    def shown_settings(self, allocation: Allocation, digest: str) -> dict[str, Any] | None:
+        """Return what `show_settings` has published, if that can be read."""
+        with suppress(OSError, msgspec.DecodeError):
+            content = (self._cards(allocation) / f"{digest}.settings").read_bytes()
+            return msgspec.json.decode(content, type=dict[str, Any])
+        return None
+
     def attend(
         self,
         allocation: Allocation,
@@ -179,7 +198,7 @@ class StartFolder:
         One of the `callers` builds that list with the function `call`. It first waits up to
         `seconds` for all nodes to register, or for some that `suffice`. Raises OSError.
         """
-        directory = self.path / f"cards-{xxh3_64_hexdigest(allocation.name.encode())}"
+        directory = self._cards(allocation)
         directory.mkdir(parents=True, exist_ok=True)
         wall = HostClocks("").wall
         # A slow response from the file server skews one sample, so take the best of three.
@@ -200,6 +219,9 @@ class StartFolder:
                     return proposal
             time.sleep(_look_seconds(allocation.nodes))
         return membership
+
+    def _cards(self, allocation: Allocation) -> Path:
+        return self.path / f"cards-{xxh3_64_hexdigest(allocation.name.encode())}"
 
     def _fresh(self, directory: Path, nodes: int) -> dict[int, NodeInfo]:
         found, since = {}, server_time(self.path) - STALE_SECONDS
@@ -266,7 +288,8 @@ def names_in(directory: Path) -> list[str]:
 
 
 def _look_seconds(nodes: int) -> float:
-    return min(STALE_SECONDS / 4, LOOK_SECONDS * (1 + nodes / 200))
+    # Every start waits for up to two looks, and a few nodes are no load for a file server.
+    return min(STALE_SECONDS / 4, LOOK_SECONDS * min(nodes / 16, 1 + nodes / 200))
 
 
 @contextmanager

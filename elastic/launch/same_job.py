@@ -17,6 +17,7 @@ from uuid import uuid4
 
 from everstep.elastic.checkpoint.owner import Owner
 from everstep.elastic.config.differences import differing
+from everstep.elastic.launch.agreed_settings import agreed_in, describe_differences
 from everstep.elastic.launch.code import code_key
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.stored_job import Notify, OtherJob
@@ -33,21 +34,19 @@ LOCATION = "checkpoint.location"
 
 async def check_settings(store: Store, run: RunSpec) -> None:
     """Raise OtherJob, listing the differences, if this process's settings are not the job's."""
-    theirs = await _first(store, settings_key(run.job), run.payload)
-    lines = []
-    for name, (there, here) in differing(json.loads(theirs), json.loads(run.payload)):
-        setting = name.removeprefix("config.")
-        lines.append(f"  {setting}: the job has {there}, but this process has {here}")
-        if name.endswith(LOCATION):
+    theirs = agreed_in(await _first(store, settings_key(run.job), run.payload))
+    mine = agreed_in(run.payload)
+    if names := dict(differing(theirs, mine)):
+        lines = describe_differences("the job", theirs, "this process", mine)
+        if LOCATION in names and not run.save:
             lines.append(
-                "  (A relative location is under --run-dir. To give each process its own "
+                "(A relative location is under --run-dir. To give each process its own "
                 "--run-dir, make the location absolute.)"
             )
-    if lines:
         raise OtherJob(
             f"Job {run.job} is running with a different configuration or different data than this "
-            "process. Start all processes with the same job file and data, or give this job "
-            f"another name. {IF_WRONG}.\n" + "\n".join(lines)
+            "process. Start all processes with the same flags, settings and data, or give this "
+            f"job another name. {IF_WRONG}.\n  " + "\n  ".join(lines)
         )
     if run.file:
         await _first(store, file_key(run.job), run.file.decode())

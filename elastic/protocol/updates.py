@@ -31,6 +31,8 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
     """The values that the planner of Megatron's loop needs (`planning.megatron.command_shape`)."""
     files: bytes = b""
     """The user's changed source files, if any (`trainer.script.code_changes`)."""
+    renamed_logs: tuple[str, ...] = ()
+    """The options with which it renames logs. For the other logs, each node keeps its own names."""
 
 
 class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_like=True):

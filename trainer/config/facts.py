@@ -130,6 +130,5 @@ def with_facts_of(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
 
 
 def _is_same_command(config: RunConfig, settings: Mapping[str, Any]) -> bool:
-    own = config.script.model_dump(mode="json", include={"loop", "path", "arguments"})
-    theirs = settings.get("script", {})
-    return config.on_megatron_loop and all(theirs.get(name) == it for name, it in own.items())
+    is_same_loop = settings.get("script", {}).get("loop") == config.script.loop
+    return config.on_megatron_loop and is_same_loop and config.script.is_command_of(settings)

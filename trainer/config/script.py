@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from functools import cache
 from pathlib import Path
@@ -14,6 +15,7 @@ from pydantic import Field, model_validator
 
 from everstep.elastic.config.base import Settings, Text
 from everstep.elastic.config.cluster import MOST_DEVICES
+from everstep.elastic.config.log_names import train_alike
 
 SCRIPT_MODEL: Final = "__main__:model"
 """The model.provider of a job whose script builds the model."""
@@ -144,6 +146,12 @@ class ScriptConfig(Settings):
         if isinstance(section, dict) and isinstance(line := section.get("arguments"), str):
             return section | {"arguments": split_arguments(line)}
         return section
+
+    def is_command_of(self, settings: Mapping[str, Any]) -> bool:
+        """Return whether a job's `settings` have this script and, names of logs aside, flags."""
+        theirs = settings.get("script", {})
+        is_same_script = bool(theirs.get("path") == self.path)
+        return is_same_script and train_alike(theirs.get("arguments", ()), self.arguments)
 
     @property
     def called(self) -> Script | None:

@@ -9,6 +9,7 @@ import json
 from functools import lru_cache
 from typing import Any, Final
 
+from everstep.elastic.config.log_names import renamed_logs, with_log_names
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.updates import Update
 from everstep.trainer.config.run import RunConfig, TrainConfig
@@ -67,7 +68,15 @@ def with_settings(config: RunConfig, settings: dict[str, Any]) -> RunConfig:
 
 def updated(config: RunConfig, update: Update | None) -> RunConfig:
     """Return `config` with an `everstep update` applied, for a job on Megatron's loop."""
-    return with_settings(config, json.loads(update.settings)) if update else config
+    if update is None:
+        return config
+    settings = json.loads(update.settings)
+    if (arguments := settings.get("script.arguments")) is not None:
+        # These are the arguments of the node that checked the update.
+        own = config.script.arguments
+        of_node = set(renamed_logs(arguments, own)).difference(update.renamed_logs)
+        settings["script.arguments"] = with_log_names(arguments, own, of_node)
+    return with_settings(config, settings)
 
 
 @lru_cache(4)

@@ -15,7 +15,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from everstep.elastic.config import command_line
 from everstep.elastic.config.differences import differing
+from everstep.elastic.config.log_names import renamed_logs
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.trainer.config.aliases import name_in
@@ -36,7 +38,7 @@ from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import Flags, config_of_flags, keeping_save, read_flags
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.script import code_changes, command_line, snapshot, user_files
+from everstep.trainer.script import code_changes, snapshot, user_files
 from everstep.trainer.script.snapshot import Snapshot
 
 MOST_CODE_BYTES: Final = 400_000
@@ -80,7 +82,8 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
             f"compressed, but an update is limited to {MOST_CODE_BYTES // 1000} kB. {RESTART}"
         )
     settings = json.dumps(changed_settings(started_with, new_config))
-    update = Update(request.id, settings, command_shape(job_shape(new_config)), files)
+    renamed = renamed_logs(started_with.script.arguments, new_config.script.arguments)
+    update = Update(request.id, settings, command_shape(job_shape(new_config)), files, renamed)
     changes = (
         *map(str, command_line.differences(config.script.arguments, asked.script.arguments)),
         *(

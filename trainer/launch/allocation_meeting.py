@@ -7,6 +7,7 @@ gets a single message.
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import os
 import socket
@@ -26,6 +27,7 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.launch_watch import most_are_dead
 from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
+    SAME_RUN_DIR,
     SERVERS,
     End,
     NodeInfo,
@@ -45,9 +47,11 @@ from everstep.elastic.allocation.slurm_job import SlurmJob
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.launch.agreed_settings import agreed_in, public
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.addresses import interfaces, own_address, snapshot_hosts
 from everstep.elastic.linux.file_systems import has_hard_links
+from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import start_key
@@ -74,6 +78,8 @@ from everstep.trainer.script import snapshot
 
 SINFO_SECONDS = 15.0
 """The time between two questions to Slurm about the nodes that have not come yet."""
+QUIET_SECONDS = 60.0
+"""How long the nodes wait for others before one of them says so."""
 MAX_FRUITLESS = 3
 """The number of launches in a row that may lose their etcd without having trained."""
 
@@ -147,11 +153,29 @@ class Rendezvous:
         config = self._job.config if self._job else None
         seconds = (config.health if config else HealthConfig()).spawn_timeout_seconds
         seconds = self._within_limit((config and config.cluster.start_timeout_seconds) or seconds)
-        call = partial(self._decide, folder, f"in {self._run_dir} within {seconds:g} s")
         # Each try offers the same ports, since the others may have decided with an earlier card.
-        attend = partial(folder.attend, allocation, self._info, seconds, call, self._rest_is_down)
+        attend = partial(self._attend, folder, self._info, seconds)
         membership = self._watch.outlast(lambda: folder.read(NodeMembership) or attend())
         return self._meeting(folder, membership)
+
+    def _attend(self, folder: StartFolder, info: NodeInfo, seconds: float) -> NodeMembership:
+        allocation = self._allocation
+        if self._job is not None:
+            settings = public(agreed_in(self._job.run.payload))
+            folder.show_settings(allocation, info.settings, settings)
+        # The tasks of an array may still be queued.
+        tell_at = math.inf if allocation.is_array_task else time.monotonic() + QUIET_SECONDS
+
+        def suffice(infos: Sequence[NodeInfo]) -> bool:
+            nonlocal tell_at
+            if time.monotonic() >= tell_at and infos[0].node == allocation.node:
+                tell_at = math.inf
+                names = ", ".join(few(node.name for node in self._missing(infos)))
+                self._watch.say(f"Still waiting for {names} in {self._run_dir}. {SAME_RUN_DIR}")
+            return self._rest_is_down(infos)
+
+        call = partial(self._decide, folder, f"in {self._run_dir} within {seconds:g} s")
+        return folder.attend(allocation, info, seconds, call, suffice)
 
     def _find_launch(self, folder: StartFolder | None) -> StartFolder:
         """Return the launch to join or to begin, and adopt the code and the facts that it has."""
@@ -194,7 +218,7 @@ class Rendezvous:
             infos = without_unfit(infos, allocation.nodes, needed)
         infos = reachable(infos)
         missing = self._missing(infos)
-        end = verdict(infos, missing, needed, where)
+        end = verdict(infos, missing, needed, where, partial(folder.shown_settings, allocation))
         if end is not None and no_layout:
             end = replace(end, says=f"{end.says} It cannot shrink that far: {no_layout}.")
         if end is not None and lacks_only_nodes(infos, len(missing)):
@@ -406,7 +430,7 @@ class Rendezvous:
                 addresses=tuple(interfaces()),
                 ports=(reserved_port(address), reserved_port(address)),
                 saved=self._saved,
-                settings=xxh3_64_hexdigest(self._job.run.payload.encode()),
+                settings=xxh3_64_hexdigest(json.dumps(agreed_in(self._job.run.payload)).encode()),
             )
         except (ValueError, OSError) as error:
             if outage := self._watch.outage_in(error):

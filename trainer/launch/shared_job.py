@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from everstep.elastic.config.kubernetes import KubernetesConfig
+from everstep.elastic.launch.agreed_settings import agreed
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.refusals import describe_refusals, read_refusals
 from everstep.elastic.launch.stored_job import NoJob, Notify
@@ -47,7 +48,7 @@ def for_agent(short: ShortJob, run_dir: Path) -> RunConfig:
     with suppress(OSError, StoreUnavailable, ConfigError):
         if stored := asyncio.run(asyncio.wait_for(_ask(short), STORE_SECONDS)):
             config = short.completed_by(stored)
-            if for_workers(config, run_dir).model_dump(mode="json") == stored:
+            if agreed(for_workers(config, run_dir).model_dump(mode="json")) == agreed(stored):
                 return config
     config = read_short_job(short, run_dir, has_other_nodes=True)
     return with_earlier_correction(config, settings_that_hold(run_dir))

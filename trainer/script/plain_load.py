@@ -6,10 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from everstep.elastic.config.command_line import differences, field_name, last_values
 from everstep.trainer.config.checkpoint_flags import trains_nothing
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.script.command_line import differences, last_values
-from everstep.trainer.script.training_options import field_name
 
 
 class PlainLoad(NamedTuple):

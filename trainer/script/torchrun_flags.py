@@ -6,9 +6,9 @@ import re
 import shlex
 from collections.abc import Iterable
 
+from everstep.elastic.config.command_line import last_values
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.run import RunConfig
-from everstep.trainer.script.command_line import last_values
 
 
 def skip_flags(config: RunConfig, left_out: Iterable[Range]) -> list[str]:

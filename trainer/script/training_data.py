@@ -12,8 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from everstep.trainer.script.command_line import differences, last_values
-from everstep.trainer.script.training_options import field_name
+from everstep.elastic.config.command_line import differences, field_name, last_values
 
 SAMPLED_BYTES: Final = 4096
 _WORD: Final = re.compile(r"""[^\s,\[\]()"']+""")

@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from everstep.trainer.script.command_line import differences, last_values
+from everstep.elastic.config.command_line import differences, field_name, last_values
 
 _OF_TRAINING: Final = re.compile(
     r"""
@@ -52,11 +52,6 @@ def training_options(arguments: Sequence[str]) -> dict[str, str]:
 def attempt_options(arguments: Sequence[str]) -> dict[str, str]:
     """Return the `training_options`, and those that shape the model and its samples."""
     return training_options(arguments) | _options(arguments, _OF_MODEL_AND_SAMPLES)
-
-
-def field_name(option: str) -> str:
-    """Return the name that a flag and Bridge's override for it have in common."""
-    return option.rpartition(".")[2].lstrip("-").replace("-", "_")
 
 
 def _options(arguments: Sequence[str], names: re.Pattern[str]) -> dict[str, str]:

@@ -87,6 +87,13 @@ def test_only_the_first_agent_reads_the_script(reads):
     assert [call.args[0].world_size for call in reads.call_args_list] == [8]
 
 
+def test_an_agent_with_other_log_names_keeps_them_and_needs_no_read(reads):
+    join_as_agent()
+    own = load_as_written(JOB, ["script.arguments=--lr 1e-3 --tensorboard-dir mine --seed 010"])
+    assert "mine" in for_agent(own, RUN).script.arguments
+    assert reads.call_count == 1
+
+
 def test_controller_of_a_complete_job_starts_without_reading_the_script(reads):
     config, _ = read_job(JOB, [], None)
     snapshot.release()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
@@ -13,11 +13,12 @@ from typing import Any
 import msgspec
 from xxhash import xxh3_64_hexdigest
 
+from everstep.elastic.config.command_line import last_values
+from everstep.elastic.config.log_names import log_names, without_log_names
 from everstep.elastic.linux.file_systems import raising_only_outages
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.facts import Sections
 from everstep.trainer.config.script import Script
-from everstep.trainer.script.command_line import last_values
 from everstep.trainer.script.save_names import is_renamed
 
 
@@ -32,7 +33,8 @@ def first_save(script: Script, read: Sections, run_dir: Path, *, has_other_nodes
 def save_of_first_node(script: Script, own: str, run_dir: Path) -> str:
     """Return the --save that the first node has read for this command. This one has read `own`."""
     if own and own != given_save(script):
-        link = run_dir / "allocations" / f"save-{xxh3_64_hexdigest(msgspec.json.encode(script))}"
+        command = script.path, script.world_size, _deciding(script.arguments, own)
+        link = run_dir / "allocations" / f"save-{xxh3_64_hexdigest(msgspec.json.encode(command))}"
         # Nodes that cannot agree here are refused at their rendezvous.
         with raising_only_outages():
             link.parent.mkdir(parents=True, exist_ok=True)
@@ -43,9 +45,17 @@ def save_of_first_node(script: Script, own: str, run_dir: Path) -> str:
 
 
 def has_new_arguments(script: Script, run_dir: Path) -> bool:
-    """Return whether the run was last started with other arguments."""
-    earlier = dict(read_config(run_dir)).get("script", {}).get("arguments", script.arguments)
-    return tuple(earlier) != script.arguments
+    """Return whether the run was last started with arguments that may give another --save."""
+    earlier = dict(read_config(run_dir))
+    before = earlier.get("script", {}).get("arguments", script.arguments)
+    save = earlier.get("megatron", {}).get("plain_save") or _save_in(earlier)
+    return _deciding(before, save) != _deciding(script.arguments, save)
+
+
+def _deciding(arguments: Sequence[str], save: str) -> list[str]:
+    """Leave out the names of logs, except those from which the script may have made its `save`."""
+    in_save = [name for name in log_names(arguments).values() if name in save]
+    return without_log_names(arguments) + in_save
 
 
 def with_first_save(

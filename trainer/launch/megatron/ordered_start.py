@@ -15,6 +15,7 @@ from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
 )
 from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.elastic.config.log_names import train_alike
 from everstep.elastic.snapshots.files import newest_on_disk
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.run import RunConfig
@@ -147,7 +148,7 @@ def check_same_data(
     if step in (None, found.iteration) or found.earlier is None or is_new_order or not resumes:
         return
     before = tuple(found.earlier.config.get("script", {}).get("arguments", arguments))
-    if may_be_running and before == arguments:
+    if may_be_running and train_alike(before, arguments):
         # An edited blend file must not cost a running job its controller.
         return
     try:

@@ -34,6 +34,8 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 )
 from everstep.elastic.checkpoint.retries import is_transient, retried
 from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.elastic.config.command_line import differences
+from everstep.elastic.config.log_names import renamed_logs, with_log_names
 from everstep.elastic.planning.megatron.command_shape import command_shape
 from everstep.elastic.protocol.updates import Update
 from everstep.elastic.run_files.earlier_run import EarlierRun, read_earlier
@@ -63,7 +65,6 @@ from everstep.trainer.launch.resume import (
 )
 from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.model.megatron_checkpoints import looks_whole
-from everstep.trainer.script.command_line import differences
 
 _CHOOSES_SCHEDULE: Final = re.compile(r"--(override|use-checkpoint)-opt.param-scheduler")
 
@@ -321,13 +322,17 @@ def _with_update(
         section, setting = name.split(".")
         return bool(before.get(section, {}).get(setting) == value_of(config, name))
 
-    if not (is_as_before("script.path") and is_as_before("script.arguments")):
+    if not config.script.is_command_of(before):
         note = (
             f"The command has changed since update {last['id']}, so the job runs without that "
             "update."
         )
         return replace(found, notes=(*found.notes, note))
     settings = {name: value for name, value in last["settings"].items() if is_as_before(name)}
+    arguments = config.script.arguments
+    if (of_update := last["settings"].get("script.arguments")) is not None:
+        renamed_since = renamed_logs(before["script"].get("arguments", ()), arguments)
+        settings["script.arguments"] = with_log_names(of_update, arguments, renamed_since)
     try:
         new = with_settings(config, settings)
     except ValueError as error:
@@ -335,8 +340,10 @@ def _with_update(
             f"The run's update {last['id']} does not fit this job. Start the job with the script's "
             f"updated arguments instead.\n{error}"
         ) from None
-    update = Update(last["id"], json.dumps(settings), command_shape(job_shape(new)))
-    changes = ", ".join(map(str, differences(config.script.arguments, new.script.arguments)))
+    renamed = renamed_logs(arguments, new.script.arguments)
+    shape = command_shape(job_shape(new))
+    update = Update(last["id"], json.dumps(settings), shape, renamed_logs=renamed)
+    changes = ", ".join(map(str, differences(arguments, new.script.arguments)))
     note = f"The run keeps update {update.id}{f' ({changes})' if changes else ''}."
     return replace(found, update=update, notes=(*found.notes, note))
 

@@ -14,6 +14,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.checkpoint.megatron_tracker import (
     latest_iteration,
 )
+from everstep.elastic.config.log_names import train_alike
 from everstep.elastic.launch.code import Code
 from everstep.elastic.launch.restart import Restart
 from everstep.elastic.planning.job_shape import JobShape
@@ -108,7 +109,7 @@ class MegatronStart(Resumable):
             return False
         # Another command may have more to do after the last step, such as a longer evaluation.
         before = self.earlier.config.get("script", {}).get("arguments", config.script.arguments)
-        is_requeue = tuple(before) == tuple(config.script.arguments)
+        is_requeue = train_alike(before, config.script.arguments)
         return is_requeue and Resumable.is_done(self, updated(config, self.update))
 
     def restart(self, now: Mapping[str, Any], code: Code | None = None) -> Restart | None:

@@ -118,13 +118,11 @@ def _has_saved_before(config: RunConfig, run_dir: Path, save: str) -> bool:
     name = f"{config.job}-{'[0-9]' * 8}-*"
     if not run_dir.match(name):
         return False
-    command = config.script.path, tuple(config.script.arguments)
     for other in {*run_dir.parent.glob(name)} - {run_dir}:
         with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
             if (other / INPUTS[0]).stat().st_mtime < Path(save, TRACKER).stat().st_mtime:
                 earlier = read_config(other)
-                script = earlier.get("script", {})
-                is_same = (script.get("path"), tuple(script.get("arguments", ()))) == command
+                is_same = config.script.is_command_of(earlier)
                 if is_same and earlier.get("megatron", {}).get("plain_save") in (None, save):
                     return True
     return False

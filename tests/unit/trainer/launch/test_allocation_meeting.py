@@ -105,6 +105,15 @@ def test_node_joins_although_the_masters_name_does_not_resolve(nodes, monkeypatc
     assert launched(nodes.meet([1, 0, 2, 3], peer="pending-pod")) == [0, 1, 2, 3]
 
 
+def test_a_long_wait_is_explained_once(nodes, monkeypatch):
+    said = []
+    monkeypatch.setattr(allocation_meeting, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(StartWatch, "say", lambda _, line: said.append(line))
+    nodes.meet([0, 1, 2], "health.spawn_timeout_seconds=1")
+    (line,) = said
+    assert "waiting for node3" in line and "the same --run-dir and --save" in line
+
+
 def test_nodes_that_are_absent_after_an_outage_are_neither_blamed_nor_final(nodes):
     nodes.watch.outage = "Stale file handle"
     end = nodes.meet([0, 1], IMPATIENT, is_slurm=True).end

@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
+from everstep.elastic.config.log_names import is_log_name
+
 Values: TypeAlias = dict[str, str]
 """Python literals by name. Unlike JSON, they tell a tuple from a list."""
 
@@ -34,7 +36,7 @@ def literals(values: Mapping[str, object]) -> Values:
     return {
         name: repr(value)
         for name, value in values.items()
-        if _is_plain(value) and not _VARYING.search(name.rpartition(".")[2])
+        if _is_plain(value) and not (_VARYING.search(name.rpartition(".")[2]) or is_log_name(name))
     }
 
 

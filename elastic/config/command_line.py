@@ -75,6 +75,17 @@ def last_values(arguments: Sequence[str], name: str) -> list[str]:
     return [*first.split("=", 1)[1:], *rest]
 
 
+def option_name(word: str) -> str:
+    """Return the flag or override that a word begins, or "" for a value."""
+    begins = _FLAG.match(word) or _OVERRIDE.match(word)
+    return begins[1] if begins else ""
+
+
+def field_name(option: str) -> str:
+    """Return the name that a flag and Bridge's override for it have in common."""
+    return option.rpartition(".")[2].lstrip("-").replace("-", "_")
+
+
 def _values(arguments: Sequence[str]) -> dict[str, str]:
     """Return the values of each option by its name. The values of a repeated option are joined."""
     found: dict[str, str] = {}
@@ -88,8 +99,8 @@ def _values(arguments: Sequence[str]) -> dict[str, str]:
 def _options(arguments: Sequence[str]) -> list[_Option]:
     options: list[_Option] = []
     for word in arguments:
-        if begins := _FLAG.match(word) or _OVERRIDE.match(word):
-            options.append(_Option(begins[1], [word]))
+        if name := option_name(word):
+            options.append(_Option(name, [word]))
         elif options:
             options[-1].words.append(word)
         else:
