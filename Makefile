@@ -229,8 +229,9 @@ test-megatron-recovery: $(MEGATRON) $(VENV)/packages/engine emulators-torch
 # The suites of `make test-all` in .venv.
 
 SERVICE_TESTS := $(addprefix tests/integration/,store processes helm images)
-test-services: kube-install
+test-services: kube-install $(VENV)/packages/oldest-protobuf
 	$(PYTEST) $(SERVICE_TESTS)
+	$(call path,$(VENV)/packages/oldest-protobuf) $(PYTEST) tests/integration/store/test_conformance.py -k etcd
 
 # One real job for each area of everstep's own loop, and what the releases have stored.
 OWN_LOOP_TESTS := tests/e2e/jobs tests/e2e/scripts tests/e2e/weights tests/released tests/integration/gloo tests/gpu/cuda
@@ -314,7 +315,7 @@ clean: ## Remove runs and caches, but keep .venv*
 	find . -path './.venv*' -prune -o -type d -name __pycache__ -exec rm -rf {} +
 
 # What `make test-all` needs in each environment.
-setup-all: kube-install $(MEGATRON) $(VENV)/packages/engine $(VENV)/packages/transformers4
+setup-all: kube-install $(MEGATRON) $(addprefix $(VENV)/packages/,engine transformers4 oldest-protobuf)
 conda-setup: conda-install $(OLDEST) $(MUON) $(addprefix $(CONDA)/packages/,engine optional bridge nvrx)
 
 # The first test would compile the GPU emulator too, but a core is idle while pip installs.

@@ -41,9 +41,11 @@ megatron.patch = find megatron -name '*.py' \
 oldest-megatron.alone = megatron-core==$(OLDEST_MEGATRON)
 megatron19.alone = megatron-core==0.19.2
 
-# The lower bounds for .venv, but with the protobuf that NeMo pins. megatron-core imports
-# tensorboard, whose version in .venv needs a newer protobuf.
-vendor.with-deps = protobuf==5.29.5 $(filter-out protobuf==%,$(LOWER_BOUNDS))
+oldest-protobuf.alone = $(filter protobuf==%,$(LOWER_BOUNDS))
+
+# The lower bounds for .venv. megatron-core imports tensorboard, whose version in .venv needs a newer
+# protobuf.
+vendor.with-deps = $(LOWER_BOUNDS)
 vendor.alone = tensorboard==2.18.0
 
 # For .venv-vendor: the triton of its torch, and the first that stock Megatron imports without a GPU.

@@ -68,7 +68,10 @@ def counters(
     """Return a counter with one series for each combination of labels, and optional exemplars."""
     found = CounterMetricFamily(PREFIX + name, text, labels=labels)
     for key, value in values:
-        found.add_metric(key, value, exemplar=_exemplar(newest.get(key)) if newest else None)
+        named = dict(zip(labels, key, strict=False))
+        exemplar = _exemplar(newest.get(key)) if newest else None
+        # In older containers, prometheus-client's `add_metric` takes no exemplar.
+        found.add_sample(f"{found.name}_total", named, value, exemplar=exemplar)
     return found
 
 

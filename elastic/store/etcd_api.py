@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf import descriptor_pb2, message_factory
 
 Fields = dict[str, Any]
 """The fields of a message by name. A nested message is another such dictionary."""
@@ -128,7 +128,7 @@ def _build_classes() -> dict[str, Any]:
                 type="TYPE_MESSAGE" if kind in MESSAGES else f"TYPE_{kind.upper()}",
                 type_name=f".{kind}" if kind in MESSAGES else None,
             )
-    return dict(message_factory.GetMessages([file], descriptor_pool.DescriptorPool()))
+    return dict(message_factory.GetMessages([file]))
 
 
 CLASSES: Final = _build_classes()
