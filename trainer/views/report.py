@@ -19,10 +19,8 @@ import yaml
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.own_loop.forecast import Forecast, failed_coordinates, forecast
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import AttemptFailedEntry
-from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.journal.recovery import (
     PlanEntry,
     RanksKeptEntry,
@@ -40,7 +38,6 @@ from everstep.elastic.run_files.redaction import (
     secrets_of_environment,
     without_secrets,
 )
-from everstep.elastic.run_files.restart_cost import RestartCost, restart_cost
 from everstep.elastic.run_files.speed import speed_of, training_seconds
 from everstep.elastic.run_files.status import JobStatus
 from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
@@ -147,15 +144,6 @@ OF_MEGATRON_LOOP = {
     State.RESUME: "building data loaders and taking the first snapshot",
 }
 """The categories of the time breakdown that have a different meaning on Megatron's loop."""
-CAUSES = (
-    "detecting failures",
-    "recoveries or restarts",
-    "lost work",
-    "training with missing GPUs",
-    "checkpoint saves",
-)
-"""The labels of the causes of lost time, in the order of the fields of `Cost`."""
-KEPT = PlanEntry | RestartEntry | StartEntry | CheckpointEntry | RanksKeptEntry | AttemptFailedEntry
 
 
 @dataclass(slots=True)
@@ -170,10 +158,8 @@ class _Run:
     """The tokens per second of each step."""
     sums: dict[tuple[Any, ...], dict[str, Any]] = field(default_factory=dict)
     """Totals over the steps, by GPU count and peak FLOP/s. A run may have millions of steps."""
-    stalls: dict[int, float] = field(default_factory=dict)
-    """The seconds for which each save blocked training, by the step that waited for it."""
     told: list[JournalEntry] = field(default_factory=list)
-    """All journal entries of the types in `KEPT`."""
+    """The plans, and what the ranks kept in each recovery."""
     anomalies: list[AnomalyEntry | RollbackEntry] = field(default_factory=list)
     """The numerical faults, and the rollbacks and skips."""
     spikes: dict[int, int] = field(default_factory=dict)
@@ -183,19 +169,12 @@ class _Run:
     secrets: set[str] = field(default_factory=secrets_of_environment)
     """These include the secrets of all commands that the run has had, which errors may quote."""
 
-    def add_save(self, save: CheckpointEntry) -> None:
-        """Add a save, which no line of steps.jsonl has if a failure or the end followed it."""
-        if seconds := save.stall_seconds or save.blocked_seconds:
-            self.stalls[save.step + 1] = seconds
-
     def add_step(self, line: StepLine) -> None:
         """Add a line of steps.jsonl to the curves and totals."""
         number = step_number(line["step"], self.stats.loop)
         self.losses.add(number, line["loss"])
         if line["spike_since"] is not None:
             self.spikes[line["spike_since"]] = line["step"]
-        if line["save_seconds"]:
-            self.stalls[line["step"]] = line["save_seconds"]
         if (seconds := training_seconds(line)) <= 0 or not line["tokens"]:
             return
         self.rates.add(number, line["tokens"] / seconds)
@@ -234,8 +213,6 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     bands = _bands(run, status)
     losses = loss_chart(run.losses, failed_in, beneath.losses if beneath else None, bands, noun)
     rates = throughput_chart(run.rates, failed_in, beneath.rates if beneath else None, noun)
-    spent = {State(state): seconds for state, seconds in status.time_breakdown.items()}
-    cost = restart_cost(spent, stats.time_breakdown, run.told, [*run.stalls.values()])
     parts = [
         _head(status, plans, incidents),
         _notes(run),
@@ -244,7 +221,6 @@ def report(run_dir: Path, other: Path | None = None) -> str:
         _section("Spikes, NaNs and rollbacks", _anomalies(run.anomalies, status.loop)),
         _section("Throughput", _wide(rates), _mean_speed(run, bool(failed_in)) + compared),
         _section("Time breakdown", _time(status)),
-        _section("Compared with checkpoint and restart", _restarting(cost, noun) if cost else ""),
         _section(
             "Ranks" if is_megatrons else "Slots", _wide(slot_chart(plans, stats.last_at, loop))
         ),
@@ -284,12 +260,10 @@ def _read(run_dir: Path) -> _Run:
         if isinstance(batch, list):
             for line in batch:
                 run.add_step(line)
-        elif isinstance(batch, KEPT):
+        elif isinstance(batch, PlanEntry | RanksKeptEntry):
             run.told.append(batch)
-            if isinstance(batch, CheckpointEntry):
-                run.add_save(batch)
-            elif isinstance(batch, RestartEntry) and batch.changed:
-                run.secrets |= secrets_of_config(batch.changed)
+        elif isinstance(batch, RestartEntry) and batch.changed:
+            run.secrets |= secrets_of_config(batch.changed)
         elif isinstance(batch, UpdateRequestedEntry):
             run.secrets |= secrets_of_command(batch.arguments)
         elif isinstance(batch, RollbackEntry) or (
@@ -427,52 +401,6 @@ def _mean_speed(run: _Run, has_failures: bool) -> str:
     return (
         f'<p class="dim">The curve shows tokens per second.{marks} The mean over the whole '
         f"run, including recoveries, is {', '.join(known)}.</p>"
-    )
-
-
-def _restarting(cost: RestartCost, noun: str) -> str:
-    """Compare the cost of the run's failures with an estimate for checkpoint and restart."""
-    rows = [
-        (cause, duration(own), duration(other))
-        for cause, own, other in zip(CAUSES, cost.own, cost.restarting, strict=True)
-    ]
-    rows += [
-        ("total", duration(sum(cost.own)), duration(sum(cost.restarting))),
-        ("goodput", f"{cost.own_goodput:.1%}", f"{cost.restarting_goodput:.1%}"),
-    ]
-    saved = sum(cost.restarting) - sum(cost.own)
-    verdict = (
-        "A job that restarts from a checkpoint after the same failures, and has a spare for every "
-        "lost GPU, would have taken about "
-        f"{duration(abs(saved))} {'longer' if saved >= 0 else 'less'} than this run."
-    )
-    interval = duration(cost.interval)
-    if cost.is_own_interval:
-        saves = f"The job saves every {interval}, and each save blocks training, as in this run."
-    elif cost.stall is not None:
-        saves = (
-            f"A save blocks training for {duration(cost.stall)}, as in this run. This run has too "
-            f"few checkpoints to measure their interval, so the job saves every {interval}. That "
-            f"is Young's optimum for these failures, but at least one {noun}."
-        )
-    else:
-        saves = f"This run measured no save, so the job saves after every {noun}, at no cost."
-    assumptions = (
-        f"The job needs {counted(cost.restarts, 'restart')}. A restart takes "
-        f"{duration(cost.startup)}, as long as this run's startup.",
-        saves,
-        "A failure loses half a checkpoint interval, and at most the work since the last restart.",
-        "The job detects failures as quickly as this run did, and never waits for a spare or in a "
-        "scheduler's queue.",
-        "The job trains as fast as this run did with all GPUs.",
-    )
-    head = ("time lost to", "this run", "checkpoint and restart (estimate)")
-    listed = "".join(f"<li>{escape(assumption)}</li>" for assumption in assumptions)
-    return (
-        f"<p>{verdict}</p>{_table(head, (1, 2), rows)}"
-        '<p class="dim">This run\'s column includes pauses and rollbacks that no failure caused. '
-        "The estimate assumes the following about the restarting job:</p>"
-        f'<ul class="dim">{listed}</ul>'
     )
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import re
-from html import unescape
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
@@ -155,52 +154,6 @@ def test_the_throughput_curve_falls_at_the_failure(tmp_path: Path) -> None:
     assert zero - ys[10] == pytest.approx((zero - ys[9]) / 2, abs=0.1)
     # 20,000 tokens and 16,000 TFLOP in 60 s, on 4 GPUs of 200 TFLOP/s.
     assert "333 tokens/s, 83.3 tokens/s/GPU, 66.7 TFLOP/s/GPU, 33.3% MFU" in page
-
-
-def comparison(run: Run, run_dir: Path) -> str:
-    section = report(run.write(run_dir)).partition("with checkpoint and restart</h2>")[2]
-    return " ".join(unescape(re.sub("<.*?>", " ", section.partition("<h2>")[0])).split())
-
-
-def test_a_restart_costs_the_start_and_half_of_the_runs_own_interval(tmp_path: Path) -> None:
-    run = Run()
-    for _ in range(3):
-        run.steps(20, 2.0).entry("checkpoint", step=len(run.lines) - 1, tier="shared")
-        run.entry("checkpoint", step=len(run.lines) - 1, tier="local")
-    # The second failure comes 14 s after the first, so 4 s after that restart would have ended.
-    text = comparison(
-        run.fail().plan(pause=2.0).steps(6, 2.0).fail().plan().steps(9, 2.0), tmp_path
-    )
-    assert "recoveries or restarts 3 s 20 s lost work 0 s 24 s" in text
-    assert "about 41 s longer" in text and "2 restarts. A restart takes 10 s" in text
-    assert "every 40 s, and each save blocks training, as in this run" in text
-    found = re.search(r"goodput (\S+)% (\S+)%", text)
-    expected = [100 * 150 / (10 + 150 + 3), 100 * 150 / (10 + 150 + 44)]
-    assert found and [*map(float, found.groups())] == pytest.approx(expected, rel=0.006)
-
-
-def test_a_recovery_between_two_saves_does_not_lengthen_the_interval(tmp_path: Path) -> None:
-    run = Run().steps(20, 2.0).entry("checkpoint", step=19, tier="shared")
-    run.steps(5, 2.0).fail().plan(0.5, pause=30.0).steps(15, 4.0)
-    text = comparison(run.entry("checkpoint", step=39, tier="shared"), tmp_path)
-    assert "every 40 s, and each save blocks training, as in this run" in text
-
-
-def test_without_an_interval_of_its_own_the_other_job_saves_at_the_best(tmp_path: Path) -> None:
-    run = Run().steps(49, 2.0).steps(1, 6.0, save_seconds=4.0).fail().plan().steps(50, 2.0)
-    text = comparison(run, tmp_path)
-    # The square root of 2 x 4 s x 200 s is 40 s: five more saves, and 20 s of lost work.
-    assert "every 40 s. That is Young's" in text
-    assert "lost work 0 s 20 s" in text and "saves 4 s 24 s" in text
-
-
-def test_the_page_says_so_if_restarting_would_have_been_faster(tmp_path: Path) -> None:
-    text = comparison(Run().steps(15, 2.0).fail().plan(0.5).steps(20, 4.0), tmp_path)
-    assert "about 30 s less than this run" in text and "measured no save" in text
-
-
-def test_a_run_without_failures_is_not_compared(tmp_path: Path) -> None:
-    assert comparison(Run().steps(15, 2.0).plan(full_replicas=4).steps(5, 1.0), tmp_path) == ""
 
 
 def test_a_page_says_what_is_left_out(tmp_path: Path) -> None:
