@@ -22,7 +22,7 @@ from benchmarks.lib.common import ROOT, run_main
 from benchmarks.lib.stratified import Stratified
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.simulation.answers import margin
-from everstep.elastic.simulation.failures import DAY, PRESETS, Poisson
+from everstep.elastic.simulation.failures import DAY, HOUR, PRESETS, Poisson
 from everstep.elastic.simulation.scenario import Policy, Scenario
 from everstep.elastic.simulation.spares import Trials
 from everstep.trainer.config.file import load, merged, overridden
@@ -35,9 +35,11 @@ CLUSTERS = {
     "rented": PRESETS["llama3"].repaired_in(1),
     "slurm": PRESETS["llama3"].repaired_in(5 / 60),
 }
-TIME_LIMIT = 7 * DAY
+TIME_LIMIT = 4 * HOUR - 630
+"""Every launcher saves as long before the manual's limit as everstep does by default."""
 MAX_SLURM_GPUS = 16_384
-"""Beyond this, the runs are too short for enough allocations of a week."""
+MAX_SLURM_DAYS = 365
+"""A small job has many allocations for each failure, which take long to simulate and never vary."""
 ROWS = {
     "exact": {
         "everstep": Policy.MEGATRON,
@@ -82,9 +84,10 @@ def _on_nvl72(name: str, *sizes: int) -> Model:
 
 
 SIZES = 256, 1024, 2048, 4096, 16_384, 131_072
+LLAMA_70B = Model(ROOT / "configs/llama-3.1-70b.yaml", SIZES)
 MODELS = (
     Model(ROOT / "configs/llama-3.1-8b.yaml", (64,)),
-    Model(ROOT / "configs/llama-3.1-70b.yaml", SIZES),
+    LLAMA_70B,
     _on_h100("qwen3-30b", 64, 1024),
     _on_h100("qwen3-235b", 256, 4096),
     _on_h100("deepseek-v3", 1024, 8192),
@@ -99,8 +102,6 @@ class Cell(NamedTuple):
 
     goodputs: list[float]
     spares: int
-    at_limits: list[float]
-    """The share of each seed's time that requeues at the time limit took."""
 
 
 Column = dict[tuple[str, str], Cell]
@@ -131,10 +132,10 @@ def main() -> None:
                 by_size = _columns(model, cluster, options)
             except ValueError as error:
                 parser.error(str(error))
-            _print(_table(f"{model.file.stem}, {cluster}", by_size))
+            print_table(_table(f"{model.file.stem}, {cluster}", by_size))
             for gpus, column in by_size.items():
                 summary.setdefault((model.file.stem, gpus), {})[cluster] = column
-    _print(_summary(summary))
+    print_table(_summary(summary))
 
 
 def _columns(model: Model, cluster: str, options: argparse.Namespace) -> dict[int, Column]:
@@ -143,7 +144,7 @@ def _columns(model: Model, cluster: str, options: argparse.Namespace) -> dict[in
     columns: dict[int, Column] = {}
     for gpus, batch in product(sizes, ("exact",) if is_slurm else model.batches):
         progress(f"{model.file.stem} on {gpus:,} GPUs, {cluster}, {batch} batch")
-        job = _job(model, *SETTINGS[batch], *options.set)
+        job = load_job(model, *SETTINGS[batch], *options.set)
         job = on_cluster(job, gpus, CLUSTERS[cluster], options.failures)
         if options.restart is not None:
             job = replace(job, costs={**job.costs, "restart": options.restart})
@@ -158,7 +159,8 @@ def _columns(model: Model, cluster: str, options: argparse.Namespace) -> dict[in
 
 
 @cache
-def _job(model: Model, *settings: str) -> Scenario:
+def load_job(model: Model, *settings: str) -> Scenario:
+    """Return the scenario of a job file, at its own size."""
     # The files in configs/ have no script, so they would refuse the settings of Megatron's loop.
     config = load(model.file, [each for each in settings if not each.startswith("megatron.")])
     tree = merged(config.megatron.model_dump(), overridden(settings).get("megatron", {}))
@@ -180,17 +182,22 @@ def _with_batch(job: Scenario, samples: int) -> Scenario:
     return replace(job, shape=shape, costs={**job.costs, "step": step})
 
 
+def with_batch_script(job: Scenario) -> Scenario:
+    """Return the job as the batch script of docs/slurm.md runs it."""
+    days = min(job.days, MAX_SLURM_DAYS)
+    return replace(job, days=days, time_limit=TIME_LIMIT, requeue_to_grow=True, fixed_nodes=True)
+
+
 def _under_slurm(job: Scenario, seeds: Sequence[int]) -> dict[str, Cell]:
-    limited = replace(job, time_limit=TIME_LIMIT)
-    cells = _cells(replace(limited, requeue_to_grow=True), ROWS["exact"], seeds)
-    for name in ROWS["exact"]:
-        cell = cells[name]
-        pairs = zip(cell.goodputs, cell.at_limits, strict=True)
-        between_limits = [paid / (1 - lost) for paid, lost in pairs]
-        cells[f"{name}, not counting the limit"] = cell._replace(goodputs=between_limits)
-    array = replace(limited, job_array=True)
-    cells |= _cells(array, {"everstep as a job array": Policy.MEGATRON}, seeds)
-    return cells | _cells(limited, {"everstep without requeue_to_grow": Policy.MEGATRON}, seeds)
+    job = with_batch_script(job)
+    variants = {
+        "everstep as a job array": replace(job, job_array=True),
+        "everstep without requeue_to_grow": replace(job, requeue_to_grow=False),
+    }
+    cells = _cells(job, ROWS["exact"], seeds)
+    for name, variant in variants.items():
+        cells |= _cells(variant, {name: Policy.MEGATRON}, seeds)
+    return cells
 
 
 def _cells(job: Scenario, policies: dict[str, Policy], seeds: Sequence[int]) -> dict[str, Cell]:
@@ -202,7 +209,7 @@ def _cells(job: Scenario, policies: dict[str, Policy], seeds: Sequence[int]) -> 
         spares = search.best_spares(policy)
         runs = trials.runs(policy, spares)
         paid = [100 * run.goodput * trials.paid_share(spares) for run in runs]
-        cells[name] = Cell(paid, spares, [run.seconds["limit"] / job.days / DAY for run in runs])
+        cells[name] = Cell(paid, spares)
     return cells
 
 
@@ -230,7 +237,8 @@ def _summary(jobs: dict[tuple[str, int], dict[str, Column]]) -> Iterator[Sequenc
         yield name, f"{gpus:,}", *(text(columns[it]) if it in columns else "" for it in CLUSTERS)
 
 
-def _print(rows: Iterable[Sequence[str]]) -> None:
+def print_table(rows: Iterable[Sequence[str]]) -> None:
+    """Print a header and its rows as Markdown."""
     header, *body = rows
     lines = (f"| {' | '.join(row)} |" for row in (header, ["---"] * len(header), *body))
     print("", *lines, sep="\n", flush=True)

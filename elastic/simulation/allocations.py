@@ -16,19 +16,24 @@ class Allocations:
     Without a time limit, there is no scheduler, and the job gets every GPU back at once.
     """
 
-    def __init__(self, scenario: Scenario, *, is_job_array: bool) -> None:
+    def __init__(self, scenario: Scenario, own_start: float, *, is_job_array: bool) -> None:
         self._scenario = scenario
         self.is_closed = scenario.time_limit is not None and not is_job_array
         """Whether a node can join only with a requeue."""
-        self._start_seconds = scenario.all_costs.restart
+        self._start_seconds = scenario.all_costs.restart + own_start
         self._record = requeues.RequeueRecord()
         self._began_at = 0.0
         self.ends_at = inf
         self.returns: dict[int, Change] = {}
         """By block, the change with which the next allocation would get its idle GPUs."""
 
+    def can_begin(self, gpus_out: int) -> bool:
+        """Return whether Slurm would start the job while this many GPUs are in repair."""
+        is_short = gpus_out > self._scenario.spares + self._scenario.stranded
+        return not (is_short and self.is_closed and self._scenario.fixed_nodes)
+
     def begin(self, at: float, gpus_out: int) -> None:
-        """Begin an allocation of all healthy nodes, however few they are."""
+        """Begin an allocation of all healthy nodes."""
         if self._scenario.time_limit:
             self._began_at = at
             self.ends_at = at + self._scenario.time_limit

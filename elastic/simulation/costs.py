@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from everstep.elastic.allocation.requeues import QUEUE_SECONDS
 from everstep.elastic.planning.job_shape import EAGER_RATIO
 
 HANGS = 0.1
@@ -23,6 +24,14 @@ _IMPORTS, _COMMUNICATORS, _SET_UP, _LOAD_SHARED, _LOAD_LOCAL = 20, 65, 108, 94, 
 _RESTART_AT_98K, _WARM_SWAP = 600, 20
 RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
+
+# The measured inputs. docs/simulate.md#the-cost-of-a-start derives everstep's costs from them.
+RESUME_RATIO = 1.45
+"""everstep's time to resume a tiny job, divided by torchrun's (`benchmarks.launch`)."""
+CONTEXT_SECONDS = 1.4
+"""The time for a bare CUDA context, of which a node creates one at a time."""
+_GPUS_PER_NODE = 8
+_QUICK_TESTS = 1.0
 
 
 class Costs(NamedTuple):
@@ -61,6 +70,8 @@ class Costs(NamedTuple):
     torchrun_timeout: float
     requeue: float
     drop_stall: float
+    launch: float = 0.0
+    burn_in: float = 0.0
 
     def detection(self, timeout: float) -> float:
         """Return the mean time to detect a failure, if a hang takes this timeout."""
@@ -107,9 +118,14 @@ SOURCES = {
     "communicator": "connecting one process group; TrainMover, 2.3 and 5.1",
     "stuck_rank": "the wait for a hung rank to leave its step; from the job's health settings",
     "torchrun_timeout": "detecting a hang for torchrun; Megatron's --distributed-timeout-minutes",
-    "requeue": "stopping and rescheduling a job; TrainMover, 2.3",
+    "requeue": "the gap between two allocations; measured on an idle Slurm, with an early "
+    "StartTime. It is 1 s for chained jobs",
     "drop_stall": "the least that a failure stalls drop in all; peer_timeout up to 16K GPUs, and "
     "assumed to grow linearly to FT-HSDP's three minutes on 98K",
+    "launch": "what everstep's launcher adds to a start on Megatron's loop; the imports of a "
+    f"restart take {RESUME_RATIO:g} times as long, as measured on CPUs",
+    "burn_in": "what the test of the GPUs adds to that; mainly a CUDA context for each GPU of a "
+    "node, as in rapidsai/dask-cuda, issue 198",
 }
 UNITLESS = "fallback", "everstep_ratio", "megatron_ratio", "eager_ratio"
 FREE = {name: 1.0 if name.endswith("ratio") else 0.0 for name in Costs._fields}
@@ -173,6 +189,8 @@ def costs_at(
         communicator=parts_scale * communicator,
         stuck_rank=30.0,
         torchrun_timeout=600.0,
-        requeue=121.0,
+        requeue=QUEUE_SECONDS,
         drop_stall=by_size(peer_timeout, 180),
+        launch=(RESUME_RATIO - 1) * _IMPORTS,
+        burn_in=_GPUS_PER_NODE * CONTEXT_SECONDS + _QUICK_TESTS,
     )._replace(**overrides)

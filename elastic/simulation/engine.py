@@ -99,7 +99,7 @@ class _Run:
         self._stall_cause, self._stall_end = "", 0.0
         self._unrecovered: set[Failure] = set()  # the failures since the job last trained
         self._most_replicas, self._replica_back_at = scenario.shape.replicas, inf
-        self._allocations = Allocations(scenario, is_job_array=job.is_job_array)
+        self._allocations = Allocations(scenario, job.own_start, is_job_array=job.is_job_array)
         # For a job that cannot train: when it could start again, and the work that it must repeat.
         self._earliest_start = 0.0
         self._to_repeat = 0.0
@@ -219,19 +219,21 @@ class _Run:
         return throughput
 
     def _save_and_requeue(self, cause: str) -> None:
-        """Resume in a new allocation without losing a step, which costs every policy the same."""
+        """Resume in a new allocation without losing a step."""
         costs = self._costs
         self._stretches.append(_Stretch())
-        self._start(cause, self._now + costs.save + costs.write + costs.requeue, costs.restart)
+        self._earliest_start = self._now + costs.save + costs.write + costs.requeue
+        self._to_repeat = 0.0
+        self._start(cause, self._earliest_start, costs.restart)
         self._most_replicas, self._replica_back_at = self._scenario.shape.replicas, inf
         self._job.adopt(Layout())  # No process stays warm.
-        self._adopt(self._possible())
+        self._adopt(self._possible() if self._allocations.can_begin(self._gpus_out) else Layout())
 
     def _start(self, cause: str, begins_at: float, seconds: float) -> None:
-        """Stall until a new allocation begins, and then for the `seconds` of a start."""
+        """Stall until a new allocation begins, and then for `seconds` and the launcher's start."""
         self._note(self._allocations.release())
         self._allocations.begin(begins_at, self._gpus_out)
-        self._stall_for(cause, begins_at - self._now + seconds)
+        self._stall_for(cause, begins_at - self._now + seconds + self._job.own_start)
 
     def _stall_for(self, cause: str, seconds: float) -> None:
         if self._now >= self._stall_end or self._stall_cause != "restart":
@@ -274,6 +276,8 @@ class _Run:
         self._adopt(after)
 
     def _possible(self) -> Layout:
+        if not (self._layout.throughput or self._allocations.can_begin(self._gpus_out)):
+            return Layout()
         layout = self._job.layout(self._most_replicas)
         return Layout() if self._pauses and layout.throughput < 1 - 1e-9 else layout
 

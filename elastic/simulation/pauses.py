@@ -44,7 +44,8 @@ class Pauses:
         costs, rules = self._costs, rules_of(self._shape)
         if any(not hit.gpus for hit in hits):
             self._warm = 0
-            return self._restart(after)
+            # A rank that crashes takes its worker along, and the new one tests its GPU.
+            return costs.burn_in + self._restart(after)
         lost = sum(hit.gpus for hit in set(hits))
         self._warm -= lost
         # The survivors of a DeepEP or Userbuffers group need new processes too.

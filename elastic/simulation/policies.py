@@ -45,6 +45,8 @@ class Strategy(ABC):
     """The mean time until a failure is detected."""
     restart: float
     """The time to start the job again from a checkpoint."""
+    own_start = 0.0
+    """The time that the policy adds to a start for which a node's launcher must start too."""
     write: float
     """The time after a save until the checkpoint can be loaded."""
     interval: float | None = None
@@ -181,6 +183,7 @@ class MegatronLoop(Strategy):
         self.repeated = (1 + (every - 1) / 2) * costs.step
         # The first steps of each plan all get a snapshot.
         self._first_snapshots = WINDOW_STEPS * saved * costs.step
+        self.own_start = costs.launch + costs.burn_in + self.has_snapshots * self._first_snapshots
 
     def _note(self, block: int, before: int, after: int) -> None:
         self._healthy[block] = after

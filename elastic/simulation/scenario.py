@@ -85,6 +85,7 @@ class Scenario:
     time_limit: float | None = None  # of a Slurm allocation; None: nodes can join the running job
     requeue_to_grow: bool = False  # slurm.requeue_to_grow
     job_array: bool = False  # whether Megatron's loop runs as a Slurm job array, as NVRx does
+    fixed_nodes: bool = False  # whether an allocation waits for the full size: --nodes is no range
 
     def __post_init__(self) -> None:
         source, share = self.failures, self.single_gpu_share

@@ -7,7 +7,8 @@ import pytest
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.engine import simulate
 from everstep.elastic.simulation.failures import DAY, Failure
-from everstep.elastic.simulation.scenario import Policy, Scenario, megatron_twin
+from everstep.elastic.simulation.scenario import PEERS, Policy, Scenario, megatron_twin
+from everstep.elastic.snapshots.pace import WINDOW_STEPS
 from tests.unit.elastic.simulation.dense_job import job
 
 COSTS = FREE | {"write": 50, "requeue": 100, "restart": 300, "local_restart": 200}
@@ -35,6 +36,49 @@ def test_node_returns_only_with_a_requeue(policy):
     assert sizes(REPLACED, policy=policy, requeue_to_grow=False) == [(1000, 24), (50_000, 32)]
     assert sizes(REPLACED, policy=policy) == [(1000, 24), (3000, 32)]
     assert play(REPLACED, policy=policy).seconds["rejoin"] == 450
+
+
+OWN_COSTS = COSTS | {"launch": 9, "burn_in": 12}
+
+
+@pytest.mark.parametrize("policy", [Policy.MEGATRON, *PEERS])
+def test_only_everstep_pays_its_launch_and_burn_in_at_each_limit(policy):
+    seconds = play(policy=policy, time_limit=20_000, costs=OWN_COSTS).seconds
+    assert seconds["limit"] == 4 * (450 if policy in PEERS else 471)
+
+
+def test_requeue_to_grow_costs_a_launch_but_the_recovery_before_it_does_not():
+    seconds = play(REPLACED, costs=OWN_COSTS).seconds
+    assert (seconds["recovery"], seconds["rejoin"]) == (0, 471)
+
+
+@pytest.mark.parametrize("time_limit", [None, DAY])
+def test_job_that_waits_for_a_node_also_waits_for_its_launch(time_limit):
+    shape = megatron_twin(job(32)).with_megatron(fewest_replicas=4)
+    seconds = play(REPLACED, shape=shape, costs=OWN_COSTS, time_limit=time_limit).seconds
+    assert (seconds["waiting"], seconds["restart"]) == (2000, 321)
+
+
+def test_crash_of_all_ranks_costs_a_burn_in_but_no_launch():
+    assert play(Failure(1000, 0, 0, 0), costs=OWN_COSTS).seconds["recovery"] == 12
+
+
+def test_first_iterations_of_an_allocation_all_pay_for_a_snapshot():
+    """A snapshot costs 0.1 s, and usually only every tenth iteration gets one."""
+    costs = COSTS | {"step": 10, "megatron_ratio": 1.01035}
+    seconds = play(costs=costs, snapshot_limit=0.00101).seconds
+    assert seconds["limit"] == pytest.approx(450 + WINDOW_STEPS * 0.09)
+
+
+def test_fixed_number_of_nodes_shrinks_in_an_allocation_but_starts_only_at_full_size():
+    failures = Failure(1000, 0, 8, 54_000), Failure(1000, 8, 8, 59_000)
+    assert sizes(*failures, fixed_nodes=True) == [(1000, 16), (50_000, 0), (60_000, 32)]
+    assert sizes(failures[0], fixed_nodes=True, spares=8) == []
+
+
+def test_repair_just_after_the_limit_does_not_shorten_the_requeue():
+    lost = play(Failure(49_990, 0, 8, 20), fixed_nodes=True).seconds
+    assert lost["limit"] + lost["waiting"] + lost["restart"] == 450
 
 
 def test_job_array_takes_a_node_without_a_requeue_but_has_the_time_limit():

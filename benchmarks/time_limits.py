@@ -1,0 +1,101 @@
+"""Simulate Llama 70B in Slurm allocations of four hours, under everstep and under torchrun.
+
+    python -m benchmarks.time_limits [--gpus 256 2048] [--cost launch=30]
+
+Both launchers meet the same failures, have no spares, and get their next allocation in the same
+way. The first table has their goodput in %, and everstep's lead with its 95 % interval. The second
+splits the lead of the requeued job by cause.
+"""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import replace
+from statistics import fmean
+
+from benchmarks.goodput import (
+    CLUSTERS,
+    LLAMA_70B,
+    load_job,
+    on_cluster,
+    print_table,
+    with_batch_script,
+)
+from benchmarks.lib.common import run_main
+from everstep.elastic.simulation.answers import margin
+from everstep.elastic.simulation.engine import LOSSES, Result, simulate
+from everstep.elastic.simulation.scenario import Policy, Scenario
+
+WAYS: dict[str, dict[str, float]] = {"requeued": {}, "chained": {"requeue": 1.0}}
+"""The costs of each way to continue. Slurm starts the next job of a chain within a second."""
+LAUNCHERS = {"everstep": Policy.MEGATRON, "torchrun": Policy.TORCHRUN}
+FAILURES = 1000
+
+Runs = list[dict[Policy, Result]]
+"""The results of each seed."""
+
+
+def main() -> None:
+    """Simulate and print."""
+    parser = argparse.ArgumentParser(description="Simulate allocations of four hours.")
+    parser.add_argument("--gpus", type=int, nargs="+", default=[256, 512, 1024, 2048, 4096])
+    parser.add_argument("--cost", action="append", default=[], metavar="NAME=VALUE")
+    parser.add_argument("--seeds", type=int, default=8)
+    options = parser.parse_args()
+    if min(options.gpus) < 1 or options.seeds < 2:
+        parser.error("--gpus must be at least 1, and --seeds at least 2.")
+    try:
+        pairs = (pair.partition("=") for pair in options.cost)
+        job = _with_costs(load_job(LLAMA_70B), {name: float(value) for name, _, value in pairs})
+    except ValueError as error:
+        parser.error(str(error))
+    goodputs = {}
+    causes = {}
+    for gpus in options.gpus:
+        sized = with_batch_script(on_cluster(job, gpus, CLUSTERS["slurm"], FAILURES))
+        runs = {way: _runs(_with_costs(sized, costs), options.seeds) for way, costs in WAYS.items()}
+        goodputs[sized.shape.workers] = _goodputs(runs)
+        causes[sized.shape.workers] = _causes(runs["requeued"])
+    _print("Four hours, no spares", goodputs)
+    _print("Lead by cause", causes)
+
+
+def _with_costs(job: Scenario, costs: dict[str, float]) -> Scenario:
+    return replace(job, costs={**job.costs, **costs})
+
+
+def _runs(job: Scenario, seeds: int) -> Runs:
+    return [simulate(job, job.draw(seed), LAUNCHERS.values()) for seed in range(seeds)]
+
+
+def _goodputs(by_way: dict[str, Runs]) -> dict[str, str]:
+    cells = {}
+    for way, runs in by_way.items():
+        for name, policy in LAUNCHERS.items():
+            cells[f"{name}, {way}"] = f"{100 * fmean(run[policy].goodput for run in runs):.2f}"
+        leads = _differences(runs, "training")
+        cells[f"**Lead, {way}**"] = f"{fmean(leads):+.3f}±{margin(leads):.3f}"
+    return cells
+
+
+def _causes(runs: Runs) -> dict[str, str]:
+    return {name: f"{-fmean(_differences(runs, cause)):+.3f}" for cause, name in LOSSES.items()}
+
+
+def _differences(runs: Runs, part: str) -> list[float]:
+    """Return for each seed how many more points of its time everstep spends on this part."""
+
+    def points(result: Result) -> float:
+        return 100 * result.seconds[part] / sum(result.seconds.values())
+
+    return [points(run[Policy.MEGATRON]) - points(run[Policy.TORCHRUN]) for run in runs]
+
+
+def _print(title: str, by_size: dict[int, dict[str, str]]) -> None:
+    columns = list(by_size.values())
+    rows = [(name, *(column[name] for column in columns)) for name in columns[0]]
+    print_table([(title, *(f"{gpus:,}" for gpus in by_size)), *rows])
+
+
+if __name__ == "__main__":
+    run_main(main)
