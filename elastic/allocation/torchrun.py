@@ -22,6 +22,7 @@ import psutil
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_options import NodeOptions, options_in
+from everstep.elastic.allocation.torchrun_parser import parse_usual
 
 OF_A_RANK = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "TORCHELASTIC_USE_AGENT_STORE")
 REFUSED = {
@@ -51,10 +52,12 @@ class CommandLine(msgspec.Struct, frozen=True):
 
 
 def parse_command_line(words: Sequence[str], own: Mapping[str, bool]) -> CommandLine:
-    """Parse `words` with torchrun's parser, in a subprocess that may import torch.
+    """Parse `words` as torchrun does. Only unusual ones need torch, which a subprocess imports.
 
     `own` maps everstep's options to whether each takes a value. Raises ValueError.
     """
+    if usual := parse_usual(words, own):
+        return CommandLine(**usual)
     parser = Path(__file__).with_name("torchrun_parser.py")
     ended = subprocess.run(
         [sys.executable, "-P", parser], input=json.dumps([words, own]).encode(), capture_output=True

@@ -67,9 +67,17 @@ class GroupedCommands(TyperGroup):
                 command = commands[name]
                 command.rich_help_panel, command.short_help = title, summary
                 _move_notes_last(command)
+                _label_paths(command)
                 self.add_command(command, name)
         missing = commands.keys() - self.commands.keys()
         assert not missing, f"Add {missing} to GROUPS."
+
+
+def _label_paths(command: Any) -> None:
+    """Show a path as <path>, also where typer names its class because it has its own parser."""
+    for parameter in command.params:
+        if hasattr(parameter, "bare_type") and parameter.bare_type() == "Path":
+            parameter.bare_type = lambda: "path"
 
 
 def _move_notes_last(command: Any) -> None:

@@ -68,11 +68,7 @@ class InPlaceOfTorchrun(TyperCommand):
     """A command that also takes torchrun's options before its script."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Take torchrun's options out of `args`, and parse the rest.
-
-        torchrun's parser imports torch, which takes seconds, so it is used only if there are such
-        options.
-        """
+        """Take torchrun's options out of `args`, and parse the rest."""
         takes_value = {
             name: not parameter.is_flag
             for parameter in self.get_params(ctx)

@@ -1,5 +1,6 @@
 """torchrun's parser reads its options, whether everstep replaces torchrun or runs under it."""
 
+import random
 import socket
 import subprocess
 import sys
@@ -18,7 +19,7 @@ from everstep.elastic.allocation.torchrun import (
     of_variables,
     torchrun_words,
 )
-from everstep.elastic.allocation.torchrun_parser import parse
+from everstep.elastic.allocation.torchrun_parser import USUAL, parse, parse_usual
 from everstep.trainer.cli import torchrun_options
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.script import Script
@@ -114,13 +115,47 @@ def test_every_option_of_torchrun_is_used_ignored_or_refused_with_a_remedy():
     assert left == {"training_script", "training_script_args"}
 
 
-def test_ordinary_options_need_no_parser_and_no_torch():
+OWN = {"--set": True, "--run-dir": True, "--dry-run": False}
+USUAL_WORDS = [
+    [name] if action.nargs == 0 else [name, "fork" if action.choices else "03"]
+    for action in get_args_parser()._actions
+    if {*action.option_strings} & {*" ".join(USUAL).split()}
+    for name in action.option_strings
+]
+USUAL_WORDS += [["--nnode", "2"], ["--set", "a=b c"], ["--dry-run"], ["--ft-log-level", "1"]]
+ODD_WORDS = [
+    *("--stand", "--node 1", "--node_r 1", "--master 1", "--run 1", "--dry", "--", "-t3", "-mt 3"),
+    *("--node-rank x", "--master-port=", "--max-restarts -1", "--start-method x", "--tee", "-h"),
+    *("--numa-binding node", "--nproc_per-node 2", "--standalone=1", "--unheard-of", "-x", "-1"),
+]
+
+
+@pytest.mark.parametrize("variables", [{}, {"PET_NNODES": "4", "PET_STANDALONE": "1"}])
+def test_parse_without_torch_equals_torchruns_or_leaves_the_line_to_it(monkeypatch, variables):
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    script = ["gpt.py", "--tee", "1", "--", "-m", "--lr=1"]
+    for words in *USUAL_WORDS, *(["=".join(words)] for words in USUAL_WORDS):
+        assert parse_usual([*words, *script], OWN) == parse([*words, *script], OWN), words
+    draw = random.Random(0)
+    for odd in 5 * [*map(str.split, ODD_WORDS), ["--rdzv-c=a b"]]:
+        words = [*draw.choice(USUAL_WORDS), *odd, *draw.choice(USUAL_WORDS), *script]
+        assert parse_usual(words, OWN) in (None, parse(words, OWN)), words
+
+
+def test_help_has_one_name_for_paths():
+    for command in "megatron", "run", "agent":
+        assert "<Path>" not in CliRunner().invoke(app, [command, "--help"]).output
+
+
+def test_usual_options_need_no_subprocess_and_no_torch():
     code = (
         "import sys; from typer.main import get_command; from everstep.trainer.cli.main import app;"
+        "import subprocess; subprocess.run = None;"
         "get_command(app).commands['megatron'].make_context('', sys.argv[1:]);"
-        "print({'torch', 'everstep.elastic.allocation.torchrun'} & sys.modules.keys())"
+        "print({'torch'} & sys.modules.keys())"
     )
-    line = "--nproc_per_node 8 --nnodes=2 --set a=1 --dry-run gpt.py --standalone"
+    line = "--nproc_per_node 8 --nnodes=1:2 --set a=1 --node_rank 1 --rdzv-id 7 gpt.py --stand"
     assert subprocess.check_output([sys.executable, "-c", code, *line.split()]) == b"set()\n"
 
 
