@@ -48,6 +48,7 @@ from everstep.trainer.cli.upgrade import upgrade
 from everstep.trainer.cli.verify import verify
 from everstep.trainer.cli.weights import export, sample
 from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.model.reader import start_early
 from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
@@ -367,6 +368,11 @@ def main() -> None:
             words.insert(0, "agent")
     if words and words[0] in JOB_COMMANDS:
         spool_own_output()
+    # Of the processes that torchrun or srun starts on a node, only the first one goes on.
+    is_first = TORCHRUN not in os.environ or os.environ.get("LOCAL_RANK") == "0"
+    is_first &= "--slurm" not in words or os.environ.get("SLURM_LOCALID", "0") == "0"
+    if words[:1] == ["megatron"] and is_first:
+        start_early()
     app(words)
 
 

@@ -8,11 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.node_options import forget_variables
 from everstep.trainer.cli.megatron import Nodes, PerNode
 from everstep.trainer.cli.options import (
@@ -29,6 +28,9 @@ from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.verify.orders import FEWEST_STEPS, Schedule
 from everstep.trainer.views.console import console
+
+if TYPE_CHECKING:
+    from everstep.elastic.allocation.allocation import Allocation
 
 
 def verify(

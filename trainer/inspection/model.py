@@ -1,13 +1,17 @@
 """Inspects a model's tensors and tests its sharding, in a subprocess of the launcher.
 
-`trainer.model.in_subprocess` starts that subprocess.
+`trainer.model.reader` starts that subprocess.
 """
 
 from __future__ import annotations
 
+import gc
+import json
 import os
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
+from importlib import import_module
 from pkgutil import resolve_name
 
 import msgspec
@@ -23,14 +27,23 @@ from everstep.trainer.model.megatron_import import import_megatron
 from everstep.trainer.model.own_loop.metadata import Answer, file_digest
 from everstep.trainer.model.own_loop.provider import definition_of, settings_of
 from everstep.trainer.model.own_loop.request import Request
+from everstep.trainer.model.reader import READING
 from everstep.trainer.script import snapshot
 
 
-def main(function: str) -> None:
-    """Call the named function on the bytes of standard input, and print its result as JSON.
+def main(preload: Sequence[str]) -> None:
+    """Import the modules `preload`, and answer the request of `reader.ask` on standard input.
 
-    The JSON is the last line of the output.
+    The result is the last line of the output, as JSON.
     """
+    tolerate_missing_triton()
+    for module in preload:
+        import_module(module)
+    gc.freeze()
+    function, removed, variables = json.loads(sys.stdin.buffer.readline())
+    for name in removed:
+        os.environ.pop(name, None)
+    os.environ.update(variables)
     print(f"\n{reply(function, sys.stdin.buffer.read()).decode()}", flush=True)
     # A normal interpreter shutdown takes seconds once torch is imported.
     os._exit(0)
@@ -45,7 +58,7 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     snapshot.install()
     tolerate_missing_triton()
     # A script on Megatron's loop chooses its Megatron itself, and may have none.
-    if not function.startswith("everstep.trainer.inspection.megatron_script:"):
+    if not function.startswith(f"{READING}:"):
         import_megatron()
     try:
         return msgspec.json.encode(

@@ -16,6 +16,7 @@ from everstep.trainer.config.megatron_checks import ignored_tolerance
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Form, Script
 from everstep.trainer.config.short_job import ShortJob
+from everstep.trainer.launch.ahead import load_ahead
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
@@ -41,6 +42,8 @@ from everstep.trainer.launch.megatron.hints import hint_for_command
 from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
+from everstep.trainer.model.reader import discard_early
+from everstep.trainer.script.libraries import libraries_digest
 
 
 @dataclass(frozen=True)
@@ -74,6 +77,7 @@ class Launch(Command):
         if not self.script.is_program:
             open_script(self.script)
         job = chosen_job(self) if self.loop == "auto" else self.on(self.loop)
+        discard_early()
         if job.flags and not (self.is_dry_run or job.config.megatron.why_no_hooks):
             # With the complete snapshot, preparing the run does not read the script again.
             final_code(job.flags.files, job.flags.search_path, job.flags.imports, job.flags.start)
@@ -145,6 +149,9 @@ class Launch(Command):
     def _flags(self, script: Script) -> Flags:
         if self._why_unread:
             return without_hooks(script, self._why_unread)
+        # The start needs these next, and they cost nothing while the reader imports torch.
+        load_ahead(has_etcd=self.is_allocated)
+        libraries_digest()
         flags = hint_for_command(
             read_flags,
             script,

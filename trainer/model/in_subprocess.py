@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
-import subprocess
 import sys
 from collections.abc import Sequence
 from typing import TypeVar
@@ -13,6 +11,7 @@ import msgspec
 
 from everstep.elastic.run_files.redaction import redacted
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.model import reader
 from everstep.trainer.script import snapshot
 
 Result = TypeVar("Result")
@@ -55,23 +54,7 @@ def run_in_subprocess(
 def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
     activity = doing[:1].upper() + doing[1:]
     print(f"{activity}, which takes a few seconds.", file=sys.stderr, flush=True)
-    # A wrapper may add to PYTHONPATH, and select a GPU.
-    command = (
-        f"import os, sys; sys.path[:] = {'sys.path[1:] + ' * bool(wrapper)}{sys.path!r}; "
-        "os.environ['CUDA_VISIBLE_DEVICES'] = ''; "
-        f"from everstep.elastic.linux.system_calls import end_with; end_with({os.getpid()}); "
-        f"from everstep.trainer.inspection.model import main; main({function!r})"
-    )
-    cpu_only = {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1"}
-    # `torch.cuda.is_available` would otherwise start CUDA, and no fork could look at the real GPU.
-    cpu_only["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
-    environment = os.environ | cpu_only | snapshot.environment()
-    ended = subprocess.run(
-        [*wrapper, sys.executable, "-c", command],
-        input=question,
-        capture_output=True,
-        env=environment,
-    )
+    ended = reader.ask(function, question, snapshot.environment(), wrapper)
     answers = [line for line in ended.stdout.splitlines() if line.startswith((b"[null,", b'["'))]
     if ended.returncode or not answers:
         errors = redacted(ended.stderr.decode(errors="replace"))[-2000:]

@@ -2,11 +2,13 @@
 
 import asyncio
 import os
+import py_compile
 import shutil
 import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,6 +17,7 @@ from everstep.elastic.launch.same_job import check_code
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.memory import MemoryStore
+from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.script import snapshot, user_files
 
 RUN = """
@@ -170,3 +173,46 @@ def test_a_node_with_other_code_is_refused_with_the_name_of_the_file(tmp_path):
 
     asyncio.run(join_all())
     assert [*tmp_path.glob("*/run/*")] == [tmp_path / "first/run" / CODE_FILE]
+
+
+def test_a_start_reads_each_file_once_and_writes_its_final_archive_once(tmp_path, monkeypatch):
+    write(tmp_path, MANY_IMPORTS)
+    monkeypatch.setattr(user_files, "read_stamped", read := Mock(wraps=snapshot.read_stamped))
+    monkeypatch.setattr(snapshot, "memfd_create", create := Mock(wraps=snapshot.memfd_create))
+    take(tmp_path / "job/train.py", tmp_path / "lib")
+    assert final_code((), ()) == final_code((), ())
+    modules = [str(tmp_path / name) for name in MANY_IMPORTS if name != "job/train.py"]
+    assert sorted(call.args[0] for call in read.call_args_list) == sorted(modules)
+    assert create.call_count == 1
+
+
+COUNTS_WORK = """
+import sys
+def note(event, details):
+    if event in ("open", "compile") and str(details[event == "compile"]).endswith("helper.py"):
+        print(event)
+sys.addaudithook(note)
+sys.dont_write_bytecode = False
+import helper
+"""
+
+
+def test_an_import_opens_its_source_only_if_the_file_was_touched(tmp_path):
+    write(tmp_path, {"train.py": COUNTS_WORK, "helper.py": ""})
+    take(tmp_path / "train.py")
+    assert output_of(tmp_path / "train.py").split() == ["compile"]
+    assert output_of(tmp_path / "train.py").split() == []
+    (tmp_path / "helper.py").chmod(0o600)
+    assert output_of(tmp_path / "train.py").split() == ["open"]
+
+
+def test_bytecode_of_an_edit_with_the_same_size_and_mtime_is_not_used(tmp_path):
+    write(tmp_path, {"train.py": "import helper", "helper.py": "print('old')"})
+    helper = tmp_path / "helper.py"
+    before = helper.stat()
+    take(tmp_path / "train.py")
+    assert output_of(tmp_path / "train.py") == "old\n"
+    helper.write_text("print('new')")
+    os.utime(helper, ns=(before.st_atime_ns, before.st_mtime_ns))
+    py_compile.compile(str(helper))
+    assert output_of(tmp_path / "train.py") == "old\n"

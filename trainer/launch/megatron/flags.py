@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -19,10 +19,9 @@ from everstep.trainer.launch.megatron.command_form import python_prefix, variabl
 from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.model.in_subprocess import run_in_subprocess
+from everstep.trainer.model.reader import READING
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.plain_load import PlainLoad
-
-READING: Final = "everstep.trainer.inspection.megatron_script"
 
 
 class Flags(msgspec.Struct, frozen=True, tag="Flags"):

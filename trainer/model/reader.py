@@ -1,0 +1,99 @@
+"""Starts the subprocess that reads a script or inspects a model, and that sees no GPU.
+
+It needs seconds to import torch before it looks at its question. `everstep megatron` therefore
+starts one ahead of its own imports, which is why this module has only the standard library's.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+READING: Final = "everstep.trainer.inspection.megatron_script"
+_CPU_ONLY: Final = {
+    "CUDA_VISIBLE_DEVICES": "",
+    "OMP_NUM_THREADS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+    # `torch.cuda.is_available` would otherwise start CUDA, and no fork could look at the real GPU.
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
+}
+_early: list[_Reader] = []
+
+
+def start_early() -> None:
+    """Start the process for the first read of a Megatron script. Call this in the main thread."""
+    atexit.register(discard_early)
+    with suppress(OSError):
+        _early.append(_Reader(preload=(READING,)))
+
+
+def discard_early() -> None:
+    """End the process of `start_early`, unless it has been used."""
+    while _early:
+        with _early.pop().process as process:
+            process.kill()
+
+
+def ask(
+    function: str, question: bytes, variables: Mapping[str, str], wrapper: Sequence[str] = ()
+) -> subprocess.CompletedProcess[bytes]:
+    """Have a subprocess set `variables` after its imports, and call ``module:function``."""
+    is_plain_read = function.startswith(f"{READING}:") and not wrapper
+    if _early and is_plain_read and _early[-1].is_current(variables):
+        ended = _early.pop().ask(function, question, variables)
+        # Its imports may have run into an outage, which the launcher has since waited out.
+        if not ended.returncode:
+            return ended
+    discard_early()
+    return _Reader(wrapper).ask(function, question, variables)
+
+
+class _Reader:
+    def __init__(self, wrapper: Sequence[str] = (), preload: tuple[str, ...] = ()) -> None:
+        self._path = [*sys.path]
+        self._environment = os.environ | _CPU_ONLY
+        command = (
+            # Nearly all objects come from imports and stay alive, so collections waste time.
+            "import gc, os, sys; gc.set_threshold(1_000_000); "
+            # A wrapper may add to PYTHONPATH, and select a GPU.
+            f"sys.path[:] = {'sys.path[1:] + ' * bool(wrapper)}{sys.path!r}; "
+            "os.environ['CUDA_VISIBLE_DEVICES'] = ''; "
+            "from everstep.elastic.linux.system_calls import end_with; "
+            f"end_with({os.getpid()}); "
+            f"from everstep.trainer.inspection.model import main; main({preload!r})"
+        )
+        self.process = subprocess.Popen(
+            [*wrapper, sys.executable, "-c", command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            env=self._environment,
+        )
+
+    def is_current(self, variables: Mapping[str, str]) -> bool:
+        """Return whether a new process would begin alike, but for what `ask` passes on."""
+        changed = (os.environ | _CPU_ONLY).items() - self._environment.items()
+        with suppress(OSError):
+            is_here = Path(f"/proc/{self.process.pid}/cwd").readlink() == Path.cwd()
+            return is_here and self._path == sys.path and changed <= variables.items()
+        return False
+
+    def ask(
+        self, function: str, question: bytes, variables: Mapping[str, str]
+    ) -> subprocess.CompletedProcess[bytes]:
+        # A node of an allocation drops the variables that were meant only for itself, such as RANK.
+        removed = self._environment.keys() - (os.environ | _CPU_ONLY).keys()
+        request = json.dumps([function, [*removed], dict(variables)]).encode()
+        with self.process as process:
+            try:
+                output, errors = process.communicate(request + b"\n" + question)
+            finally:
+                process.kill()
+        return subprocess.CompletedProcess(process.args, process.returncode, output, errors)
