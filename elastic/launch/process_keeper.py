@@ -57,7 +57,8 @@ class ProcessKeeper:
     """The supervisor of the process that `spec` describes.
 
     `has_left` is true if the process exited with one of its `leave_codes`. Only a controller has
-    a `last_resort`.
+    a `last_resort`. If it `starts_ahead`, it makes its imports while etcd starts, and then waits
+    for a line of input, which it gets at `go_on`.
     """
 
     def __init__(
@@ -66,7 +67,12 @@ class ProcessKeeper:
         logs: Path,
         environment: Mapping[str, str],
         last_resort: LastResort | None = None,
+        *,
+        starts_ahead: bool = False,
     ) -> None:
+        self._may_go_on = asyncio.Event()
+        if not starts_ahead:
+            self._may_go_on.set()
         self._last_resort = last_resort
         self.spec = spec
         self.has_left = False
@@ -94,6 +100,7 @@ class ProcessKeeper:
             try:
                 status, last_words = await self._run_once()
             except OSError as error:
+                await self._may_go_on.wait()
                 if await self._may_retry(REFUSED, f"it could not be started: {error}"):
                     continue
                 raise
@@ -115,6 +122,11 @@ class ProcessKeeper:
             if self._last_resort is not None and not self._restarts_ended:
                 await self._last_resort.after_error(f"it was killed by {name}")
             await asyncio.sleep(RESTART_SECONDS)
+
+    def go_on(self, last_resort: LastResort) -> None:
+        """Let a controller that was started ahead join its job."""
+        self._last_resort = last_resort
+        self._may_go_on.set()
 
     async def _may_retry(self, status: int, error: str) -> bool:
         """Return whether to start the process again after an error, and pause first if so."""
@@ -171,6 +183,10 @@ class ProcessKeeper:
         with os.fdopen(open_spool(self._log), "w") as log:
             process = await self._start(log.fileno())
             try:
+                if process.stdin is not None:
+                    await self._may_go_on.wait()
+                    with suppress(BrokenPipeError), process.stdin:
+                        process.stdin.write(b"\n")
                 await until_exit(process.pid)
             finally:
                 if process.poll() is None:
@@ -189,7 +205,7 @@ class ProcessKeeper:
             return subprocess.Popen(
                 self.spec.command,
                 env=self._environment,
-                stdin=subprocess.DEVNULL,
+                stdin=subprocess.DEVNULL if self._may_go_on.is_set() else subprocess.PIPE,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,

@@ -37,6 +37,7 @@ ATTEMPT_SECONDS = 5.0
 """The timeout of one attempt to call etcd. The next attempt may reach another member."""
 FIRST_PAUSE_SECONDS = 0.05
 LONGEST_PAUSE_SECONDS = 1.0
+STARTING_PAUSE_SECONDS = 0.15
 
 WAIT_CODES = frozenset(
     {
@@ -67,6 +68,12 @@ class Outage:
         self._since: float | None = None
         self._quiet_until = time.monotonic() + STARTING_SECONDS
         self.reason = "the first attempt is still pending"
+
+    @property
+    def longest_pause(self) -> float:
+        """The most seconds between two attempts. A whole job waits for an etcd that is starting."""
+        is_starting = time.monotonic() < self._quiet_until
+        return STARTING_PAUSE_SECONDS if is_starting else LONGEST_PAUSE_SECONDS
 
     def failed(self, reason: str) -> None:
         """Record that a call to etcd got no response."""
@@ -157,7 +164,7 @@ class EtcdCalls:
                             logger.warning("Reconnecting to %s with new certificates.", access)
                             self._connect(access)
                         await asyncio.sleep(pause * random.uniform(0.5, 1.0))
-                        pause, repeated = min(2 * pause, LONGEST_PAUSE_SECONDS), True
+                        pause, repeated = min(2 * pause, self.outage.longest_pause), True
                         renewed = False  # etcd may have restarted, and lost the new token too
                     case _:
                         self.outage.answered()

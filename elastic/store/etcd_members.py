@@ -75,7 +75,9 @@ class EtcdMembers:
         # A launch that was killed at this point may have left another user's key.
         self.key.unlink(missing_ok=True)
         self.key.touch(0o600)
-        command = "openssl req -x509 -newkey rsa:2048 -nodes -days 3650 -config /dev/stdin"
+        # All nodes wait for the key, and one for RSA can take a second.
+        key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -pkeyopt ec_param_enc:named_curve"
+        command = f"openssl req -x509 {key} -nodes -days 3650 -config /dev/stdin"
         # openssl would ignore a failed write, and leave an empty file.
         files = "-keyout", "/dev/stdout"
         made = subprocess.run(

@@ -81,8 +81,14 @@ def controller(
     When the job ends, the exit code is that of `everstep run`. A controller that is stopped earlier
     exits with 0.
     """
+    from everstep.elastic.allocation.launch_facts import VARIABLE
+    from everstep.trainer.launch.ahead import load_ahead
     from everstep.trainer.launch.roles import read_job_file, run_controller
 
+    if VARIABLE in os.environ:
+        load_ahead(has_etcd=True)
+        # Its node says when etcd is up, and free of an earlier launch's keys.
+        sys.stdin.readline()
     with refusing(ValueError, RuntimeError, OSError):
         file = read_job_file(config, with_new_stage(overrides, new_stage))
         finish = run_controller(file, faults, run_dir, name, typer.echo, lingers=linger, joins=join)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import os
 import sys
 import threading
 from pathlib import Path
@@ -293,6 +294,24 @@ def test_a_controller_that_exits_is_restarted_until_its_keeper_ends_the_job(tmp_
 def test_a_controller_that_is_refused_before_the_first_plan_is_not_restarted(tmp_path):
     with pytest.raises(ProcessRefused, match="port in use"):
         asyncio.run(keeper_of(MemoryStore(), tmp_path, "echo port in use; exit 2").run())
+
+
+@pytest.mark.parametrize("waiting", ["read line", "true"])
+def test_a_controller_that_starts_ahead_counts_only_once_it_may_go_on(tmp_path, waiting):
+    os.mkfifo(started := tmp_path / "started")
+    script = f"echo > {started}; {waiting} && echo port in use; exit 2"
+
+    async def main():
+        spec = ProcessSpec("controller0", ("/bin/sh", "-c", script))
+        keeper = ProcessKeeper(spec, tmp_path, {}, starts_ahead=True)
+        running = asyncio.create_task(keeper.run())
+        await asyncio.to_thread(started.read_text)
+        assert not running.done()
+        keeper.go_on(last_resort.LastResort(MemoryStore(), "job", spec.name))
+        await asyncio.wait_for(running, TIMEOUT_SECONDS)
+
+    with pytest.raises(ProcessRefused, match="port in use"):
+        asyncio.run(main())
 
 
 def test_a_leader_restores_an_order_to_stop_that_a_late_write_has_replaced(tmp_path):
