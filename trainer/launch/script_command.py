@@ -20,7 +20,7 @@ from everstep.trainer.launch.ahead import load_ahead
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import final_code, open_script
 from everstep.trainer.launch.loop_choice import Command, ScriptJob, chosen_job
-from everstep.trainer.launch.megatron.command_form import script_of
+from everstep.trainer.launch.megatron.command_form import as_python_file, script_of
 from everstep.trainer.launch.megatron.first_save import (
     first_save,
     given_save,
@@ -63,7 +63,10 @@ class Launch(Command):
     @cached_property
     def script(self) -> Script:
         """The command of a rank, as yet without a world size. Raises ValueError."""
-        return script_of(self.form, str(self.path), self.arguments)
+        script = script_of(self.form, str(self.path), self.arguments)
+        given = self._given("megatron")
+        expects_no_hooks = given.get("protection") == "restarts" or given.get("resume_arguments")
+        return script if expects_no_hooks else as_python_file(script)
 
     def run_dir_of_nodes(self, *, prefers_save: bool) -> Path:
         """Return the directory in which the nodes of an allocation meet. Raises ValueError."""
@@ -92,7 +95,8 @@ class Launch(Command):
 
     def needs_megatron(self) -> bool:
         """Return whether the command can only be restarted, or is more than a Python file."""
-        return bool(self._why_unread) or not self.script.is_plain
+        is_program = script_of(self.form, str(self.path), self.arguments).is_program
+        return bool(self._why_unread) or is_program or not self.script.is_plain
 
     @cached_property
     def _why_unread(self) -> str:
