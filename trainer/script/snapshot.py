@@ -236,6 +236,12 @@ def switch_to(snapshot: Snapshot) -> None:
     install()
 
 
+def keep_current() -> None:
+    """Note that the archive in the environment has the snapshot that this process already uses."""
+    if _Process.snapshot is not None:
+        _Process.path = os.environ[ARCHIVE]
+
+
 def release() -> None:
     """Forget the code snapshot, so that the next job of this process reads the files on disk."""
     if _Process.descriptor is not None:
