@@ -97,7 +97,7 @@ class ProcessMetrics:
             if find_spec(tool) is None:
                 says = (
                     f"train.{tool}: Nothing is logged to {tool}, because it is not installed. "
-                    f"Install it with: pip install 'everstep[{tool}]'"
+                    f"Install it with: python -m pip install 'everstep[{tool}]'"
                 )
                 listener(LauncherNotice(says=says))
         job = self._job

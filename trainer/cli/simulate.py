@@ -238,7 +238,7 @@ def simulate(
     if (requeue_to_grow or job_array) and time_limit is None:
         refuse("--requeue-to-grow and --job-array need Slurm. Add --time-limit HOURS.")
     if plot and not find_spec("matplotlib"):
-        refuse("--plot needs matplotlib. Install it with: pip install 'everstep[plot]'")
+        refuse("--plot needs matplotlib. Install it with: python -m pip install 'everstep[plot]'")
     with refusing(ValueError):
         given = simulation_costs.calibrate(calibrate) if calibrate else {}
     if "restart" in given:

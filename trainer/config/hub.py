@@ -59,7 +59,8 @@ def model_file(model: str, name: str) -> Path | None:
         from huggingface_hub import constants, errors, hf_hub_download, try_to_load_from_cache
     except ImportError:
         raise ModelRefused(
-            f"{place} is not a directory. For a hub model, run pip install 'everstep[data]'."
+            f"{place} is not a directory. For a hub model, run "
+            "python -m pip install 'everstep[data]'."
         ) from None
     try:
         if isinstance(cached := try_to_load_from_cache(place, name), str):

@@ -69,7 +69,8 @@ def hidden_checkout() -> str | None:
         return None
     return (
         f"The megatron-core that pip installed in {copies[0]} hides the one in {copies[1]}, which "
-        "is later on Python's path. To train with the latter, run: pip uninstall megatron-core"
+        "is later on Python's path. To train with the latter, run: "
+        "python -m pip uninstall megatron-core"
     )
 
 

@@ -93,8 +93,8 @@ class InputFile:
             what = f"compressed with {self.decompressor}" if is_text else KINDS[self.kind]
             package = "pyarrow" if self.kind == "parquet" else "'everstep[data]'"
             raise DataError(
-                f"{self.path} is {what}, which needs a missing package ({error}). Run `pip install "
-                f"{package}`."
+                f"{self.path} is {what}, which needs a missing package ({error}). "
+                f"Run `python -m pip install {package}`."
             ) from None
         except Exception as error:
             # Each library has its own exceptions. Disk errors may be transient, and are never

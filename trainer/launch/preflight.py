@@ -101,14 +101,14 @@ def _packages(start: Start) -> Iterator[str]:
     for module, package in (("torch", "torch"), ("megatron.core", "megatron-core")):
         if not _is_installed(module):
             yield (
-                f"The workers need {module}, which is not installed. Install it with: pip install "
-                f"{package}"
+                f"The workers need {module}, which is not installed. Install it with: "
+                f"python -m pip install {package}"
             )
     wants_engine = start.config.model.transformer_impl == "transformer_engine"
     if wants_engine and not _is_installed("transformer_engine"):
         yield (
             "model.transformer_impl: The package transformer_engine is not installed. Set this to "
-            "local, or install the package with: pip install --no-build-isolation "
+            "local, or install the package with: python -m pip install --no-build-isolation "
             "'transformer_engine[pytorch]'"
         )
 
@@ -124,8 +124,8 @@ def _recurrent_kernels(start: Start) -> Iterator[str]:
     if lacking and start.nodes and count_accelerators():
         yield (
             f"On GPUs, the model's {'gated delta net' if 'fla' in needed else 'Mamba'} layers need "
-            "kernels that are not installed. Install them with: pip install --no-build-isolation "
-            + " ".join(lacking)
+            "kernels that are not installed. Install them with: "
+            "python -m pip install --no-build-isolation " + " ".join(lacking)
         )
 
 
@@ -324,7 +324,7 @@ def _metrics(start: Start) -> Iterator[str]:
     if used and not _is_installed("prometheus_client"):
         name = next(iter(used))
         yield (
-            f"{name}: Metrics need prometheus-client. Install it with: pip install "
+            f"{name}: Metrics need prometheus-client. Install it with: python -m pip install "
             "'everstep[metrics]'"
         )
         return
@@ -359,8 +359,8 @@ def _metrics(start: Start) -> Iterator[str]:
 def _kubernetes(start: Start) -> Iterator[str]:
     if start.config.kubernetes.watch and not _is_installed("kubernetes"):
         yield (
-            "kubernetes.watch needs the Kubernetes client. Run pip install 'everstep[kubernetes]', "
-            "or set kubernetes.watch: false."
+            "kubernetes.watch needs the Kubernetes client. Run "
+            "python -m pip install 'everstep[kubernetes]', or set kubernetes.watch: false."
         )
 
 

@@ -26,5 +26,7 @@ def missing_packages(oldest_megatron: str) -> list[Missing]:
         python = " with Python 3.12 or later" * (sys.version_info < (3, 12))
         missing.append(Missing(what, f"Install everstep into a new environment{python}."))
     if not find_spec("triton"):
-        missing.append(Missing("triton, which Megatron imports", "Run `pip install triton`."))
+        missing.append(
+            Missing("triton, which Megatron imports", "Run `python -m pip install triton`.")
+        )
     return missing

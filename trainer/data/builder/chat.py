@@ -86,7 +86,8 @@ class Chat:
             from transformers import PreTrainedTokenizerFast
         except ImportError as error:
             raise DataError(
-                f"Chat data needs transformers ({error}). Run `pip install 'everstep[chat]'`."
+                f"Chat data needs transformers ({error}). "
+                "Run `python -m pip install 'everstep[chat]'`."
             ) from None
         self._template = template
         self._tokenizer: Any = PreTrainedTokenizerFast(tokenizer_object=tokenizer.backend)

@@ -107,7 +107,7 @@ def _open(name: str) -> Tokenizer:
         raise DataError(str(error)) from None
     except ImportError as error:
         raise DataError(
-            f"The tokenizer {name!r} needs a missing package ({error}). Run `pip install "
+            f"The tokenizer {name!r} needs a missing package ({error}). Run `python -m pip install "
             "'everstep[data]'`."
         ) from None
     except Exception as error:

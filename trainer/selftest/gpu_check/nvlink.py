@@ -24,7 +24,7 @@ def domains(session: Session) -> Iterator[Row]:
         yield needs("a real GPU", remedies.REAL_GPUS)
         return
     if not find_spec("pynvml"):
-        yield needs("nvidia-ml-py", "Run `pip install nvidia-ml-py` in this environment.")
+        yield needs("nvidia-ml-py", "Run `python -m pip install nvidia-ml-py` in this environment.")
         return
     shown = subprocess.check_output(["nvidia-smi", "-q", "-x"], timeout=session.limit_seconds)
     theirs = {}

@@ -58,7 +58,9 @@ def compare_with_cpu(session: Session, *, name: str) -> Iterator[Row]:
     modules = ("einops", "triton") if is_emulated() else MIXERS[name][0]
     if lacking := [module for module in modules if not find_spec(module)]:
         packages = " ".join(PACKAGES.get(module, module) for module in lacking)
-        yield needs(" and ".join(lacking), f"Run `pip install {packages}` in this environment.")
+        yield needs(
+            " and ".join(lacking), f"Run `python -m pip install {packages}` in this environment."
+        )
         return
     model_metadata(_configuration(name))
     logs = name.replace(" ", "-")
