@@ -1,0 +1,1 @@
+"""Measures the start of a healthy job under everstep and under torchrun."""
