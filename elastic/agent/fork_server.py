@@ -13,6 +13,9 @@ even if the server has died.
 The new worker writes its process id to the connection, and then reads the function to run from it.
 A worker therefore does nothing before the agent knows about it. If the connection closes before the
 id arrives, no worker exists or will exist for that connection.
+
+A server may start before its job is known. It is then brought up to date by further requests, each
+of which it answers with a byte, as it does its start.
 """
 
 from __future__ import annotations
@@ -20,20 +23,48 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import resource
 import select
 import signal
 import socket
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any, NoReturn
 
+from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
 from everstep.elastic.run_files.output import survive_lost_output
 
 MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 """The signals with which cluster managers ask a job to end, often sent to all of its processes."""
+FORK, CALL, MOVE_OUTPUT = b"\0", b"\1", b"\2"
+"""The requests. They come with a connection, a file that holds a function, and a log."""
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """What a process has not inherited, because it was started early. None removes a variable."""
+
+    variables: Mapping[str, str | None]
+    open_files: tuple[int, int]
+
+    @classmethod
+    def of(cls, variables: Mapping[str, str | None]) -> Changes:
+        """Return these `variables` with this process's limit."""
+        return cls(variables, resource.getrlimit(resource.RLIMIT_NOFILE))
+
+    def apply(self) -> None:
+        """Make the changes in this process."""
+        resource.setrlimit(resource.RLIMIT_NOFILE, self.open_files)
+        for name, value in self.variables.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
 
 
 def leave_signals_to_parent() -> None:
@@ -69,7 +100,12 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
         requests = socket.socket(fileno=control)
         requests.sendall(b"\0")
         while (received := socket.recv_fds(requests, 1, 1))[1]:
-            _fork(requests, received[1][0], agent)
+            request, (descriptor,), *_ = received
+            if request == FORK:
+                _fork(requests, descriptor, agent)
+            else:
+                _call(descriptor) if request == CALL else move_output(descriptor)
+                requests.sendall(b"\0")
         status = 0
     except SystemExit:
         pass
@@ -79,6 +115,25 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
     finally:
         # Python's normal shutdown takes seconds once torch is imported.
         os._exit(status)
+
+
+def _call(descriptor: int) -> None:
+    with Connection(descriptor) as file:
+        function = file.recv()
+    function()
+    # Each worker would print again what is left in the buffer.
+    sys.stdout.flush()
+    gc.freeze()
+
+
+def move_output(output: int) -> None:
+    """Print to `output` from now on, and add what this process has printed to memory so far."""
+    with path_of(1).open("rb") as earlier:
+        os.dup2(output, 1)
+        os.dup2(output, 2)
+        os.close(output)
+        with suppress(OSError):
+            os.write(1, earlier.read())
 
 
 def _fork(requests: socket.socket, descriptor: int, agent: int) -> None:
@@ -123,12 +178,7 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         os.setsid()
         if end_with(agent):
             connection.send(os.getpid())
-            output = _receive_output(connection)
-            os.dup2(output, 1)
-            os.dup2(output, 2)
-            os.close(output)
-            survive_lost_output()
-            status = _run(connection)
+            status = serve(connection)
     except (EOFError, ConnectionError):
         # The agent closed the connection because it does not need this worker any more.
         pass
@@ -138,9 +188,27 @@ def _be_worker(connection: Connection, between: int, agent: int) -> NoReturn:
         os._exit(status)
 
 
-def _receive_output(connection: Connection) -> int:
-    """Return the descriptor to which the worker is to print. Raises EOFError."""
+def serve(connection: Connection) -> int:
+    """Take a log and a function from the agent, and return its exit code. Raises EOFError."""
+    output = receive_output(connection)
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    os.close(output)
+    survive_lost_output()
+    return _run(connection)
+
+
+def send_output(connection: Connection, output: int) -> None:
+    """Send the descriptor to which a process is to print. Raises OSError."""
     with socket.socket(fileno=os.dup(connection.fileno())) as carrier:
+        carrier.setblocking(True)  # A default timeout would change the connection too.
+        socket.send_fds(carrier, [b"\0"], [output])
+
+
+def receive_output(connection: Connection) -> int:
+    """Return the descriptor to which this process is to print. Raises EOFError."""
+    with socket.socket(fileno=os.dup(connection.fileno())) as carrier:
+        carrier.setblocking(True)
         descriptors = socket.recv_fds(carrier, 1, 1)[1]
     if not descriptors:
         raise EOFError

@@ -257,7 +257,7 @@ class NodeProcesses:
             thorough=thorough,
             token=spec.token,
         )
-        connection = self._spawner.fork()
+        connection = self._spawner.fork(device)
         spool = open_worker_log(log)
         self._liveness.started(device, member.incarnation, time.monotonic())
         # Connection.poll creates a selector on every call, which costs half as much as a message.

@@ -17,31 +17,38 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
 from everstep.elastic.agent.events import ForkServerEnded, Notice
+from everstep.elastic.agent.fork_server import CALL, FORK, MOVE_OUTPUT, send_output
 from everstep.elastic.linux.spool import last_line, open_spool, path_of
 from everstep.elastic.linux.starting import KILL_SECONDS, started
-from everstep.elastic.linux.system_calls import adopt_orphans, pidfd_open
+from everstep.elastic.linux.system_calls import adopt_orphans, memfd_create, pidfd_open
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.run_files.output import open_log
 from everstep.health.classify import describe_exit
+from everstep.health.events import DeviceId
 
 SHORT_LIFE_SECONDS = 60.0
 """A fork server that exits sooner than this is restarted only after a pause."""
 FIRST_PAUSE_SECONDS = 1.0
 LONGEST_PAUSE_SECONDS = 60.0
 """The limit up to which the pause between fork server restarts doubles."""
+UNCLAIMED_SECONDS = 60.0
+"""The time for which early workers wait for their agent, once the fork server is ready."""
 
 ServerEvent: TypeAlias = Notice | ForkServerEnded
 
@@ -62,9 +69,7 @@ class Child:
         self.sentinel = pidfd_open(self.pid)
         # If the process has already exited, its sentinel reveals that.
         with contextlib.suppress(OSError):
-            with socket.socket(fileno=os.dup(connection.fileno())) as carrier:
-                carrier.setblocking(True)  # A default timeout would change the connection too.
-                socket.send_fds(carrier, [b"\0"], [output])
+            send_output(connection, output)
             connection.send((main, arguments))
 
     def kill(self) -> None:
@@ -93,6 +98,29 @@ def reap_orphans(group: int) -> bool:
     return False
 
 
+def discard(early: Connection) -> None:
+    """Kill a process of `ForkServer.start_early`. If it is forked only later, it ends by itself."""
+    with early, contextlib.suppress(EOFError, OSError):
+        if early.poll():
+            pid = early.recv()
+            # The id of a process that has ended may be another's by now.
+            if not _is_hung_up(early):
+                os.killpg(pid, signal.SIGKILL)
+                threading.Thread(target=_reap_group, args=(pid,), daemon=True).start()
+
+
+def _reap_group(group: int) -> None:
+    with contextlib.suppress(ChildProcessError):
+        while True:
+            os.waitpid(-group, 0)
+
+
+def _is_hung_up(connection: Connection | socket.socket) -> bool:
+    closed = select.poll()
+    closed.register(connection, select.POLLHUP)
+    return bool(closed.poll(0))
+
+
 class ForkServer:
     """A fork server that imports the `preload` modules and writes its output to `log`.
 
@@ -100,7 +128,13 @@ class ForkServer:
     cannot be started.
     """
 
-    def __init__(self, preload: tuple[str, ...], log: Path) -> None:
+    def __init__(
+        self, preload: tuple[str, ...], log: Path, variables: Mapping[str, str] | None = None
+    ) -> None:
+        self.early_workers: dict[DeviceId, Connection] = {}
+        """The processes of `start_early` that are to be the first workers of these devices."""
+        self.answers_due = 1
+        """The number of bytes on `control` after which the server is ready."""
         # Workers are orphaned when they start, and this process must become their parent.
         adopt_orphans()
         self.control, theirs = socket.socketpair()
@@ -113,6 +147,7 @@ class ForkServer:
         try:
             self._process = subprocess.Popen(
                 [sys.executable, "-c", command],
+                env=variables,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -132,13 +167,51 @@ class ForkServer:
         """The process id of the fork server."""
         return self._process.pid
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the server has exited."""
+        return _is_hung_up(self.control)
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Have the server call `function` before it forks again. This does not wait."""
+        with Connection(memfd_create("call")) as file:
+            file.send(function)
+            os.lseek(file.fileno(), 0, os.SEEK_SET)
+            self._request(CALL, file.fileno())
+
+    def move_output(self, output: int) -> None:
+        """Have a server whose log is in memory move that to `output`."""
+        self._request(MOVE_OUTPUT, output)
+
+    def _request(self, request: bytes, descriptor: int) -> None:
+        self.answers_due += request != FORK
+        # If the server is dead, it is as if it had died a moment later.
+        with contextlib.suppress(OSError):
+            socket.send_fds(self.control, [request], [descriptor])
+
     def fork(self) -> Connection:
         """Request a process, and return the connection from which to create its `Child`."""
         ours, theirs = Pipe()
-        # If the server is dead, the connection closes, as if the server had died a moment later.
-        with theirs, contextlib.suppress(OSError):
-            socket.send_fds(self.control, [b"\0"], [theirs.fileno()])
+        with theirs:
+            self._request(FORK, theirs.fileno())
         return ours
+
+    def start_early(self, main: Callable[..., None], *arguments: Any) -> Connection:
+        """Do what `fork` does, but have the process run `main` first, with its output in memory.
+
+        `main` must call `fork_server.serve` to become a `Child`.
+        """
+        connection = self.fork()
+        with os.fdopen(memfd_create("early"), "wb") as output, contextlib.suppress(OSError):
+            fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
+            send_output(connection, output.fileno())
+            connection.send((main, arguments))
+        return connection
+
+    def discard_early_workers(self) -> None:
+        """End the early workers that no agent has asked for."""
+        while self.early_workers:
+            discard(self.early_workers.popitem()[1])
 
     def start(self, main: Callable[..., None], log: Path, *arguments: Any) -> Child:
         """Fork a process that runs `main`, and wait until that process exists.
@@ -152,6 +225,11 @@ class ForkServer:
         """Kill the fork server if it is still running."""
         self._process.kill()
 
+    def abandon(self) -> None:
+        """Close the fork server without waiting for it, since storage may hold it."""
+        self.kill()
+        threading.Thread(target=self.close, daemon=True).start()
+
     def close(self) -> int:
         """Kill the fork server, wait for it, and return its exit code as `Child.join` does."""
         self.kill()
@@ -159,11 +237,18 @@ class ForkServer:
         return self._process.wait()
 
 
+EarlyServer: TypeAlias = Callable[[int], ForkServer | None]
+"""Returns a server that was started in advance, if one is left, and gives it a log's descriptor."""
+
+
 class Spawner:
     """An async context manager that keeps a fork server running for all agents of this process."""
 
-    def __init__(self, preload: tuple[str, ...], log: Path) -> None:
+    def __init__(
+        self, preload: tuple[str, ...], log: Path, early: EarlyServer | None = None
+    ) -> None:
         self._preload = preload
+        self._early = early
         self._log = log
         self._server: ForkServer | None = None
         self._is_ready = False
@@ -189,9 +274,14 @@ class Spawner:
         with contextlib.suppress(ValueError):
             self._listeners.remove(listener)
 
-    def fork(self) -> Connection:
+    def fork(self, device: DeviceId | None = None) -> Connection:
         """Request a process from the current fork server, which must be ready."""
         assert self._server is not None, "no fork server was ever ready"
+        if device in self._server.early_workers:
+            early = self._server.early_workers.pop(device)
+            if not _is_hung_up(early):
+                return early
+            early.close()
         return self._server.fork()
 
     def begin(
@@ -236,13 +326,17 @@ class Spawner:
             return describe_exit(status) + reason
 
     def _start_server(self, output: int) -> ForkServer:
-        return ForkServer(self._preload, path_of(output))
+        early = self._early(output) if self._early else None
+        return early or ForkServer(self._preload, path_of(output))
 
     async def _until_exit(self, server: ForkServer) -> int:
         server.control.setblocking(False)
         loop = asyncio.get_running_loop()
         try:
-            if await loop.sock_recv(server.control, 1):
+            while server.answers_due and await loop.sock_recv(server.control, 1):
+                server.answers_due -= 1
+            if not server.answers_due:
+                loop.call_later(UNCLAIMED_SECONDS, server.discard_early_workers)
                 self._is_ready = True
                 for listener in list(self._listeners):
                     listener(Notice.FORK_SERVER_READY)
@@ -252,6 +346,7 @@ class Spawner:
             pass
         finally:
             self._is_ready = False
+            server.discard_early_workers()
             status = await _closed(server)
         return status
 

@@ -68,7 +68,7 @@ async def _run(run: RunSpec, listener: Listener) -> RunResult:
     for number in stop_signals():
         signal.signal(number, lambda received, _frame: early.append(received))
     store = MemoryStore()
-    spawner = Spawner(run.preload, run.logs / "fork_server.log")
+    spawner = Spawner(run.preload, run.logs / "fork_server.log", run.early_server)
     clock = await join_clock(store, run.job)
     if run.restart is not None:
         await run.restart.prepare(store, run.job)

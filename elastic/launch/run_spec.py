@@ -20,6 +20,7 @@ from msgspec import UNSET, UnsetType, structs, to_builtins
 
 from everstep.elastic.agent.agent import AGENT_RESTARTS
 from everstep.elastic.agent.processes import NodeSpec, WorkerMain
+from everstep.elastic.agent.spawn import EarlyServer
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ClusterConfig
 from everstep.elastic.config.device_rules import load_rules
@@ -109,6 +110,7 @@ class RunSpec:
     """The secrets in the job's settings and in the variables that its script sets."""
     address: JobAddress | None = None
     """Where other jobs can ask whether this one runs, if its etcd is reachable for them."""
+    early_server: EarlyServer | None = None
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:

@@ -271,7 +271,8 @@ async def joined_agent(
         )
     await tell_if_over(store, run.job, notify)
     clock = await join_clock(store, run.job)
-    async with Spawner(run.preload, run.logs / f"fork_server{node}.log") as spawner:
+    log = run.logs / f"fork_server{node}.log"
+    async with Spawner(run.preload, log, run.early_server) as spawner:
         spec = await in_thread(node_spec, run, node, host, clock, kube_node)
         agent = Agent(spec, store, spawner)
         metrics = await in_thread(ProcessMetrics, run, run.metrics.agent_port, f"agent{node}")

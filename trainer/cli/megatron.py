@@ -134,6 +134,7 @@ def megatron(
     The exit codes are those of `everstep run`.
     """
     from everstep.elastic.launch.start_watch import StartWatch
+    from everstep.trainer.launch.loops import importing_ahead
     from everstep.trainer.launch.preflight import count_accelerators
     from everstep.trainer.launch.script_command import Launch
 
@@ -156,14 +157,23 @@ def megatron(
         run_dir=run_dir,
         is_dry_run=dry_run or "--dry-run" in (arguments or []),
     )
-    if not launch.is_dry_run and (
-        allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators())
-    ):
+    if launch.is_dry_run:
+        _run_here(launch)
+    elif allocation := own_allocation(slurm=slurm) or torchrun.allocation(count_accelerators()):
         with refusing(ValueError), StartWatch([], 0.0).watching():
             run_dir = launch.run_dir_of_nodes(prefers_save=not is_allocated)
         launch = replace(launch, nodes=nnodes or allocation.nodes)
-        raise typer.Exit(_run_node(launch, allocation, run_dir))
-    _run_here(launch)
+        with importing_ahead(launch.loop, lambda: run_dir, launch.per_node):
+            raise typer.Exit(_run_node(launch, allocation, run_dir))
+    else:
+        workers = launch.nodes * launch.per_node
+        with importing_ahead(launch.loop, lambda: _likely_run_dir(launch), workers):
+            _run_here(launch)
+
+
+def _likely_run_dir(launch: Launch) -> Path | None:
+    # Finding the script of a program would run its wrapper a second time.
+    return launch.run_dir if launch.form.is_program else launch.run_dir_of_nodes(prefers_save=True)
 
 
 def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:

@@ -76,6 +76,7 @@ def run(
     """
     from everstep.elastic.launch.start_watch import StartWatch
     from everstep.trainer.launch.early_settings import given_settings, retry_seconds
+    from everstep.trainer.launch.loops import importing_ahead_for_file
     from everstep.trainer.launch.read_job import read_job
     from everstep.trainer.launch.written_job import Use
 
@@ -84,8 +85,11 @@ def run(
     overrides = [*with_new_stage(overrides, new_stage), *back]
     watch = StartWatch([run_dir or Path(), config.parent], retry_seconds(given_settings(overrides)))
     with refusing(ValueError, OSError):
-        loaded, injected = watch.outlast(lambda: read_job(config, overrides, faults, use=use))
-    run_and_exit(loaded, injected, run_dir, new=new)
+        settings = watch.outlast(lambda: given_settings(overrides, config))
+    with importing_ahead_for_file(settings, run_dir):
+        with refusing(ValueError, OSError):
+            loaded, injected = watch.outlast(lambda: read_job(config, overrides, faults, use=use))
+        run_and_exit(loaded, injected, run_dir, new=new)
 
 
 def run_and_exit(

@@ -49,6 +49,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots import delayed_scaling
 from everstep.trainer.megatron_loop.adapter.stand_ins import StandIns, find_gpu
 from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks, ReadFailed
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
+from everstep.trainer.megatron_loop.worker.shared_imports import may_share_megatron
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.execs import Exec, on_exec
@@ -252,7 +253,7 @@ def _flags(
     if _lacks_saver(args):
         notes.append(
             "WARNING: --async-save needs nvidia-resiliency-ext, which is missing or too old on "
-            "this machine. Install it on all nodes with: pip install 'everstep[nvrx]'"
+            "this machine. Install it on all nodes with: python -m pip install 'everstep[nvrx]'"
         )
     # A wrapper or an exec starts Python only once the rank is known, so nothing can be preloaded.
     imports = () if script.wrapper or execs else tuple(found.imports)
@@ -264,7 +265,8 @@ def _flags(
             why = "it executes a new Python"
         notes.append(f"Each recovery waits for the script to import Megatron, because {why}.")
     missing = installation.missing_here(args)
-    path, start = tuple(map(str, sys.path)), snapshot.Start(found.variables, execs)
+    path = tuple(map(str, sys.path))
+    start = snapshot.Start(found.variables, execs, shares_megatron=may_share_megatron())
     return Flags(
         facts.settings, notes, (), path, missing, imports, start=start, supplied=found.supplied
     )

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any
 
 from everstep.trainer.config.run import RunConfig
@@ -15,6 +18,34 @@ def loop_of(config: RunConfig) -> Loop[Any]:
 
         return RestartsLoop(config)
     return loop_named(config.script.loop)(config)
+
+
+def importing_ahead(
+    loop: str, find_run_dir: Callable[[], Path | None], workers: int
+) -> AbstractContextManager[None]:
+    """Start the ranks' imports now, if the `with` block will probably run Megatron's loop.
+
+    `loop` may be "auto". `workers` is their number on this machine, or 0 for one on each GPU.
+    """
+    from everstep.trainer.launch.preflight import count_accelerators
+
+    if loop == "everstep" or not (present := count_accelerators()):
+        return nullcontext()
+    from everstep.trainer.launch.megatron import head_start
+
+    return head_start.importing_ahead(find_run_dir, min(workers or present, present))
+
+
+def importing_ahead_for_file(
+    settings: Mapping[str, Any], run_dir: Path | None
+) -> AbstractContextManager[None]:
+    """Do what `importing_ahead` does, for the unvalidated settings of a job file."""
+    match settings:
+        case {"script": {"loop": "megatron"}, "cluster": {"devices_per_node": int(workers)}}:
+            return importing_ahead("megatron", lambda: run_dir, workers)
+        case {"script": {"loop": "megatron"}}:
+            return importing_ahead("megatron", lambda: run_dir, 0)
+    return nullcontext()
 
 
 def loop_named(name: str) -> type[Loop[Any]]:

@@ -32,7 +32,7 @@ from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.early_settings import given_settings, read_with_code, retry_seconds
 from everstep.trainer.launch.job_code import STORE_SECONDS, join_stored_job
 from everstep.trainer.launch.job_file import JobFile
-from everstep.trainer.launch.loops import loop_of
+from everstep.trainer.launch.loops import importing_ahead_for_file, loop_of
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
@@ -128,14 +128,6 @@ def run_agent(
     written = started.loaded()
     _check_endpoints(written, "agent")
     watch = StartWatch([run_dir], retry_seconds(started.settings), "This agent")
-    if isinstance(written, ShortJob):
-        config = read_with_code(watch, partial(for_agent, written, run_dir))
-    else:
-        config = written
-    config, faults = watch.outlast(partial(with_faults, config, faults_file))
-    if started is file and config.megatron.facts_from == "read":
-        _check_node(config, node)
-    watch.outlast(partial(join_stored_job, config, run_dir))
     role = Role(range(node, node + 1), host, is_launched=is_launched)
 
     def launch(config: RunConfig) -> object:
@@ -162,7 +154,17 @@ def run_agent(
                 serve_agent(run, config.store, node, own, say, lingers=lingers, kube_node=kube_node)
             )
 
-    ended = launch(config) if is_launched else _launch_as_asked(launch, config, started, notify)
+    # The agents of one launcher share a host, so their GPUs are not the first ones.
+    with importing_ahead_for_file(started.settings, None if is_launched else run_dir):
+        if isinstance(written, ShortJob):
+            config = read_with_code(watch, partial(for_agent, written, run_dir))
+        else:
+            config = written
+        config, faults = watch.outlast(partial(with_faults, config, faults_file))
+        if started is file and config.megatron.facts_from == "read":
+            _check_node(config, node)
+        watch.outlast(partial(join_stored_job, config, run_dir))
+        ended = launch(config) if is_launched else _launch_as_asked(launch, config, started, notify)
     return ended if isinstance(ended, Stop | Departure) else None
 
 

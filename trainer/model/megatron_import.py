@@ -54,6 +54,15 @@ def import_megatron() -> None:
             import_module(f"megatron.core.{name}")
 
 
+def has_started_cuda() -> bool:
+    """Return whether this process has initialized the CUDA driver."""
+    try:
+        driver = ctypes.CDLL(DRIVER)
+    except OSError:
+        return False
+    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) != NOT_INITIALIZED)
+
+
 def may_precede_fork(action: Callable[[], None]) -> bool:
     """Return whether `action` leaves the CUDA driver uninitialized, by trying it in a child."""
     try:

@@ -30,6 +30,7 @@ from everstep.elastic.linux.system_calls import adopt_orphans, end_with
 from everstep.trainer.cli.main import app
 from everstep.trainer.emulator.environment import GPUS
 from everstep.trainer.inspection.model import reply
+from everstep.trainer.launch.megatron import head_start
 from everstep.trainer.model import in_subprocess
 from tests.emulator.environment import ENGINE, TRANSFORMER_ENGINE
 from tests.gpu.stock_megatron import bridge
@@ -176,12 +177,14 @@ def start(arguments: list[str], log: Path) -> int:
 
     in_subprocess._ask = reply_without_gpus
     torchrun.parse_command_line = _parse_in_this_process
+    head_start.importing_ahead = lambda *_: contextlib.nullcontext()
     begin = spawn.ForkServer.__init__
 
     def adopt(self: spawn.ForkServer, preload: tuple[str, ...], log: Path) -> None:
         # If this one ends, the next one is started as in the product.
         spawn.ForkServer.__init__ = begin  # type: ignore[method-assign]
         adopt_orphans()
+        self.early_workers, self.answers_due = {}, 1
         self.control, self._process = control, Forked(server)  # type: ignore[assignment]
 
     spawn.ForkServer.__init__ = adopt  # type: ignore[method-assign]

@@ -116,7 +116,7 @@ class Spawner:
     def remove_listener(self, listener: Callable[[ServerEvent], None]) -> None:
         self.tell = lambda _: None
 
-    def fork(self) -> Connection:
+    def fork(self, _device: object) -> Connection:
         ours, theirs = Pipe()
         self.asked[ours.fileno()] = theirs
         if self.forks:

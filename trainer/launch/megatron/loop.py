@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from everstep.elastic.agent.spawn import EarlyServer
 from everstep.elastic.checkpoint.manifest import CheckpointId
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.code import Code
@@ -25,6 +26,7 @@ from everstep.trainer.launch.job_code import final_code, unread_code
 from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron import flags as megatron_flags
+from everstep.trainer.launch.megatron import head_start
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.hints import job_code
@@ -33,12 +35,14 @@ from everstep.trainer.launch.megatron.ordered_start import check_same_data
 from everstep.trainer.launch.megatron.resume import look_at_save, start_problems
 from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.megatron.update_file import update_of
+from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import BRIEF_SECONDS, NotResumable
 from everstep.trainer.launch.run_spec import common_spec, for_workers
 from everstep.trainer.megatron_loop import entry
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
+from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.script import snapshot
 from everstep.trainer.views.plan_formatting import after_a_loss
 from everstep.trainer.views.plan_megatron import memory_warning
@@ -104,7 +108,8 @@ class MegatronLoop(Loop[MegatronStart]):
         run = common_spec(config, faults, run_dir, entry.worker_main, payload, code)
         run = replace(
             run,
-            preload=("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main"),
+            preload=head_start.PRELOAD,
+            early_server=self._early_server(role),
             has_snapshots=True,
             save=run.checkpoint.location if run.checkpoint.is_on else "",
             loop="megatron",
@@ -115,6 +120,26 @@ class MegatronLoop(Loop[MegatronStart]):
         if role.nodes and (missing := missing_program(config.script.called)):
             problems.append(missing)
         return Prepared(config, run, found), problems
+
+    def _early_server(self, role: Role) -> EarlyServer | None:
+        """Tell the processes that have a head start what the job is."""
+        if (begun := head_start.current) is None:
+            return None
+        config = self.config
+        if role.existing is not None and config.store.kind != "memory":
+            # This launcher's agents are processes of their own.
+            begun.end()
+            return None
+        present = count_accelerators() or 0
+        gpus = {}
+        # Only its worker can find the CPUs that a rank is bound to before it imports anything.
+        for device in () if config.script.numa_binding else cluster_devices(config):
+            if device.node in role.nodes:
+                with suppress(ValueError):
+                    if (gpu := accelerator_of(device, config.cluster, present)) is not None:
+                        gpus[device] = gpu
+        begun.confirm(snapshot.current(), gpus)
+        return begun.take
 
     def _start_problems(self, found: MegatronStart, run_dir: Path) -> Iterator[str]:
         return start_problems(found, self.config, run_dir)

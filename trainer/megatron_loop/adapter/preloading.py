@@ -119,7 +119,7 @@ def checking_imports(
         if _has_process_group():
             left.clear()
         if statement.is_scripts and (each := left.pop((module, statement.names), None)):
-            expected = {name: start.get(name) for name in _changes_since(start)} | each.variables
+            expected = {name: start.get(name) for name in changes_since(start)} | each.variables
             if names := ", ".join(_differing(expected)):
                 on_difference(f"the script imports {module} with varying values of {names}")
             elif file := _other_file(module):
@@ -155,7 +155,7 @@ class _Recorder:
         if is_complete or (is_loaded and (package in self._packages or not is_scripts)):
             yield
             return
-        changes = _changes_since(self._environment)
+        changes = changes_since(self._environment)
         is_past_imports = _has_process_group() or (changes and reaches_loop(self.seen))
         if is_past_imports or self._libraries.are_patched():
             imports.stop_observing(self.importing)
@@ -257,7 +257,8 @@ def _other_file(module: str) -> str:
     return ""
 
 
-def _changes_since(before: Mapping[str, str]) -> dict[str, str | None]:
+def changes_since(before: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the environment variables that differ from `before`, with None for a removed one."""
     changed = {name for name, _ in before.items() ^ os.environ.items()}
     return {name: os.environ.get(name) for name in sorted(changed)}
 

@@ -11,6 +11,7 @@ Importing this module does not load torch.
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +25,8 @@ from typing import NoReturn
 from setproctitle import setproctitle
 
 import everstep
-from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.agent.fork_server import Changes, move_output, receive_output
+from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 from everstep.elastic.linux.system_calls import end_with, memfd_create
 from everstep.elastic.run_files.output import survive_lost_output
 from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
@@ -43,7 +45,8 @@ class Standby:
     """The arguments of a process that makes a script's imports, and later becomes a rank."""
 
     job: str
-    spec: WorkerSpec
+    spec: WorkerSpec | None
+    """None in a process that starts before its job is known (`worker.early`)."""
     first_code: snapshot.Snapshot
     """The copy of the user's code that the job started with."""
     files: bytes
@@ -57,32 +60,54 @@ class Standby:
 
     def run(self, worker: Connection, *, is_forked: bool = True) -> NoReturn:
         """Wait to be assigned a rank, and run it."""
+        if self.spec is None:
+            self._run_early(worker, is_forked=is_forked)
         with recording_errors(self.spec):
             setproctitle(f"everstep {self.job} {self.spec.member} standby")
             if is_forked and self.wrapper:
                 self._start_wrapper(worker)
             if is_forked:
                 self._use_code(worker)
-            # CUDA reads them as it starts, which an import may cause.
-            for name, value in self.code.start.variables.items():
-                os.environ[name] = os.environ.get(name) or value
             # A large plan does not fit into the socket, and the worker must not wait for it.
             coming = ThreadPoolExecutor(1).submit(lambda: self.start or receive(worker))
-            if not self._preload():
-                replace(self, may_preload=False, start=coming.result())._restart_interpreter(worker)
-            gpu, order = start = coming.result()
-            files = (order if isinstance(order, WarmUp) else order.snapshots).changed_files
-            if files != self.files:
-                replace(self, files=files, start=start).run(worker)
-            own_gpu.install()
-            rank = Rank(worker, gpu, self._imports)
-            if isinstance(order, WarmUp):
-                rank.warm_up(order)
-            if self.wrapper or self.execs or rank.set_variables(order):
-                if self.execs < self.code.start.execs:
-                    self._follow_exec(worker, gpu, order)
-                rank.run(order)
-            rank.wait_to_be_killed()
+            is_fit = self._preload()
+            self._become_rank(worker, coming.result(), is_fit=is_fit)
+
+    def _run_early(self, worker: Connection, *, is_forked: bool) -> NoReturn:
+        setproctitle("everstep early standby")
+        faulthandler.enable()
+        faulthandler.register(PRINT_STACKS)
+        if is_forked:
+            self._use_code(worker)
+        reader = ThreadPoolExecutor(1)
+        introduction = reader.submit(_receive_job, worker)
+        coming = reader.submit(receive, worker)
+        reader.shutdown(wait=False)
+        is_fit = self._preload()
+        job, spec, changes = introduction.result()
+        changes.apply()
+        with recording_errors(spec):
+            setproctitle(f"everstep {job} {spec.member} standby")
+            replace(self, job=job, spec=spec)._become_rank(worker, coming.result(), is_fit=is_fit)
+
+    def _become_rank(
+        self, worker: Connection, start: tuple[Gpu, Assignment | WarmUp], *, is_fit: bool
+    ) -> NoReturn:
+        if not is_fit:
+            replace(self, may_preload=False, start=start)._restart_interpreter(worker)
+        gpu, order = start
+        files = (order if isinstance(order, WarmUp) else order.snapshots).changed_files
+        if files != self.files:
+            replace(self, files=files, start=start).run(worker)
+        own_gpu.install(index=gpu.index)
+        rank = Rank(worker, gpu, self._imports)
+        if isinstance(order, WarmUp):
+            rank.warm_up(order)
+        if self.wrapper or self.execs or rank.set_variables(order):
+            if self.execs < self.code.start.execs:
+                self._follow_exec(worker, gpu, order)
+            rank.run(order)
+        rank.wait_to_be_killed()
 
     @property
     def code(self) -> snapshot.Snapshot:
@@ -108,6 +133,9 @@ class Standby:
 
     def _preload(self) -> bool:
         """Make the script's imports, and return whether they succeeded without the script."""
+        # CUDA reads them as it starts, which an import may cause.
+        for name, value in self.code.start.variables.items():
+            os.environ[name] = os.environ.get(name) or value
         try:
             preloading.preload(self._imports)
         except Exception as error:
@@ -182,6 +210,12 @@ def resume(kept: int, worker: int) -> NoReturn:
     snapshot.switch_to(standby.code)
     # As in a forked rank, an error must not wait for the script's threads and exit handlers.
     run_and_exit(lambda: standby.run(Connection(worker), is_forked=False))
+
+
+def _receive_job(worker: Connection) -> tuple[str, WorkerSpec, Changes]:
+    move_output(receive_output(worker))
+    job, spec, changes = receive(worker)
+    return job, spec, changes
 
 
 def _imported_files() -> set[str]:

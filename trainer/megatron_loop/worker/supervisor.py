@@ -79,6 +79,7 @@ from everstep.trainer.megatron_loop.base.children import (
 )
 from everstep.trainer.megatron_loop.rank.rank import PRELOAD_UNFIT
 from everstep.trainer.megatron_loop.rank.worlds import host_store, hosts_store
+from everstep.trainer.megatron_loop.worker import early
 from everstep.trainer.megatron_loop.worker.command import GRACE_SECONDS, run_command
 from everstep.trainer.megatron_loop.worker.command_exits import (
     end_of_output,
@@ -141,7 +142,7 @@ class Supervisor:
         self._checker: UpdateChecker | None = None
         self._tester: PairTester | None = None
         self._dying: list[Child] = []
-        """The killed testers, which the driver may hold for longer than heartbeats can wait."""
+        """The killed children, which the driver may hold for longer than heartbeats can wait."""
         self._watch: CommandWatch | None = None
         self._is_rank_beating = False
         self._stand_in = StandIn(
@@ -157,13 +158,18 @@ class Supervisor:
         spec = self._spec
         adopt_orphans()
         signal.signal(PRINT_STACKS, self._pass_signal_on)
+        first = early.standbys.pop() if early.standbys else None
+        if first is not None:
+            first.introduce(self._config.job, spec)
+            self._standby = first.child
         self._gpu, accelerator, defect, cpus, fabric = self._check_gpu()
+        if first is not None and first.gpu != self._gpu:
+            first.child.kill()
+            self._dying.append(first.child)
+            self._standby = None
         if self._config.script.numa_binding:
             os.sched_setaffinity(0, cpus)
-        # A library may read this while a standby preloads it.
-        os.environ["LOCAL_RANK"] = str(self._gpu)
-        # Otherwise the title erases /proc/PID/environ, which identifies the job of this process.
-        os.environ.setdefault("SPT_NOENV", "1")
+        early.set_gpu_variables(self._gpu)
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
         is_recovering = spec.member.incarnation > 1 and self._config.megatron.may_stay
         standby_at = time.monotonic() + is_recovering * STANDBY_DELAY_SECONDS
@@ -477,7 +483,7 @@ class Supervisor:
             with recording_errors(self._spec):
                 connection.send(_checked_gpu(self._spec, self._config))
 
-        checking = Child(main, [self._agent])
+        checking = Child(main, self._connections)
         try:
             found: _CheckedGpu = checking.connection.recv()
         except EOFError:
