@@ -62,7 +62,7 @@ fi
 
 # A job that was cancelled, or that Slurm requeues by itself, is no longer RUNNING.
 if [ "$again" ] && [ "$(squeue --noheader --format=%T --jobs "$SLURM_JOB_ID")" = RUNNING ]; then
-  # The requeue signals this shell, which has yet to exclude broken nodes and ask for an early start.
+  # The requeue signals this shell, which has yet to exclude broken nodes and set the start time.
   trap '' TERM
   scontrol requeue "$SLURM_JOB_ID" &&
     for change in $changes; do scontrol update "JobId=$SLURM_JOB_ID" "$change"; done

@@ -23,7 +23,7 @@ def script_of_the_manual(training_script):
     """The page's first block, for a few nodes of one GPU."""
     script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
     for pattern, replacement in {
-        r"--nodes=\d+-\d+ --gpus-per-node=8": f"--nodes={NODES - 1}-{NODES} --gpus-per-node=1",
+        "--nodes=32 --gpus-per-node=8": f"--nodes={NODES - 1}-{NODES} --gpus-per-node=1",
         "--nnodes 32": f"--nnodes {NODES}",
         "pretrain_gpt.py": str(training_script),
     }.items():
@@ -83,8 +83,8 @@ class BatchJob:
             print(f"Allocation {len(self.allocations)} has {self.fields['NodeList']}.", flush=True)
         if state == "PENDING" and restarts not in self._released:
             self._released.add(restarts)
-            # Slurm would wait two minutes. In the second in which it ended, nodes refuse the job.
-            self.update(f"TimeLimit={self._time_limit}", "StartTime=now+5")
+            self.update(f"TimeLimit={self._time_limit}")
+            self.slurm.shorten_hold(self.number)
 
 
 def time_limit(course, rng):

@@ -1,4 +1,4 @@
-"""The job array of docs/slurm.md replaces nodes from a real Slurm's queue."""
+"""The job array of docs/slurm-reference.md replaces nodes from a real Slurm's queue."""
 
 import os
 import re
@@ -26,7 +26,8 @@ def node_count():
 
 def array_script_of_the_manual(program, nodes, settings=SETTINGS):
     """The page's job array, for nodes with one GPU each."""
-    blocks = re.findall(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)
+    page = (ROOT / "docs/slurm-reference.md").read_text()
+    blocks = re.findall(r"```bash\n(.*?)```", page, re.S)
     (script,) = (block for block in blocks if "--array" in block)
     for old, new in {
         "%32 --nodes=1 --gpus-per-node=8": f"%{nodes} --nodes=1 --gpus-per-node=1",

@@ -43,7 +43,7 @@ def script_of_the_manual(nodes=2, spares=1):
     """The page's first block, for nodes with one GPU each."""
     script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
     for old, new in {
-        "--nodes=24-32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
+        "--nodes=32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
         "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
         "runs/gpt": "run",
         "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),

@@ -1,5 +1,6 @@
 """How soon a real Slurm continues a run under the scripts of docs/slurm.md. Nothing trains here."""
 
+import re
 import tempfile
 from itertools import pairwise
 from pathlib import Path
@@ -13,6 +14,7 @@ from everstep.trainer.launch.allocation_exit import tell_batch_script
 from tests.e2e.slurm.cluster import can_start, local_slurm
 from tests.e2e.slurm.test_megatron_on_slurm import script_of_the_manual
 from tests.e2e.torchrun.jobs import until
+from tests.emulator import ROOT
 
 pytestmark = pytest.mark.skipif(not can_start(), reason="needs root and make system-tools")
 
@@ -72,3 +74,38 @@ def test_twenty_early_requeues_in_a_row_all_start(slurm):
     print("Seconds between the starts:", gaps)
     assert max(gaps) < 90
     assert slurm.job(number)["JobState"] == "COMPLETED"
+
+
+def chained(script):
+    """Add the manual's lines for a chain to its script."""
+    lines = re.search(r"```bash\n(chain=.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
+    head, last_if, rest = script.rpartition("\nif ")
+    return f"{head}\n{lines}{last_if}{rest}"
+
+
+EXCLUDING = SAVED, Requeue(("ExcNodeList=n1",), is_early=True)
+CHAINS = {
+    "stopped": ([ROUTINE, (End(130, ""), Requeue())], "--requeue", "1 2"),
+    "halted": ([(End(3, ""), Requeue())], "--requeue", "1"),
+    "refused": ([(End(2, ""), Requeue()), COMPLETED], "--requeue", "1 2"),
+    "used up": ([ROUTINE, ROUTINE, ROUTINE, COMPLETED], "--requeue", "1 2 3 3"),
+    "bad node": ([EXCLUDING, ROUTINE, COMPLETED], "--requeue", "1 1 2"),
+    "no requeues": ([EXCLUDING, COMPLETED], "--no-requeue", "1 2"),
+}
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(it, marks=() if it == "stopped" else pytest.mark.chaos) for it in CHAINS]
+)
+def test_chain_continues_until_the_run_is_over(slurm, name):
+    ends, requeue_option, jobs = CHAINS[name]
+    run = Run(slurm, ends)
+    script = chained(script_of_the_manual(spares=0))
+    for _ in range(3):
+        run.submit(script, "--hold", "--job-name=gpt", "--dependency=singleton", requeue_option)
+    other = run.submit("#!/bin/sh\n", "--job-name=other", "--dependency=afterany:3")
+    slurm("scontrol", "release", "1,2,3")
+    assert [job for _, job, _ in run.starts()] == jobs.split(), run.output()
+    assert slurm.job(other)["JobState"] == "COMPLETED"
+    if name == "bad node":
+        assert run.starts()[1][2] == "n[0,2]"

@@ -11,6 +11,7 @@ from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.store.job_clock import HostClocks
 from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, has_gpus, script_of_the_manual
+from tests.e2e.slurm.test_next_allocation import chained
 from tests.e2e.slurm.test_slurm import CHECK, ends
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator.environment import variables
@@ -153,3 +154,18 @@ def test_saved_run_resumes_on_one_node_after_losing_the_node_with_its_script_and
     wait_for_steps(job)
     assert not any(each["steps"] for each in job.entries("taken_back"))
     assert job.steps()[-1]["degrees"] == [[1]]
+
+
+@pytest.mark.chaos
+def test_next_job_of_a_chain_resumes_the_run_and_a_stop_cancels_the_rest(slurm, job):
+    script = chained(script_of_the_manual(1, spares=0))
+    sbatch = "sbatch", "--parsable", "--dependency=singleton"
+    first, second, third = (slurm(*sbatch, input=script, cwd=job.folder) for _ in range(3))
+    wait_for_steps(job)
+    slurm("scancel", "--signal=USR1", first)
+    until(lambda: slurm.job(second)["JobState"] == "RUNNING", job.logs)
+    wait_for_steps(job)
+    slurm(EVERSTEP, "stop", job.run_dir, "--save")
+    assert ends(slurm, job, second) == ends(slurm, job, first) == ("FAILED", "18:0", "0")
+    assert slurm.job(third)["JobState"] == "CANCELLED"
+    assert len(reasons_for_saves(job)) == 2
