@@ -104,6 +104,7 @@ from everstep.elastic.protocol.messages import (
     StopRequested,
     StorageHolds,
     StoreMessage,
+    TimeLimitNear,
     UserCodeSlow,
     WarmedUp,
     WarmSpares,
@@ -409,7 +410,7 @@ class AgentMachine:
                 return []
             case ScaleRequested() | ScaleState() | LeaderAlive() | RollbackRequested():
                 return []
-            case FailureRecord():
+            case FailureRecord() | TimeLimitNear():
                 return []
         assert_never(event)
 

@@ -110,25 +110,22 @@ def node_states() -> dict[str, SlurmNode] | None:
     return states
 
 
-def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each missing option or command that the job needs to survive failures.
-
-    Slurm does not report these options, so this function searches the batch script and srun's
-    command line. It must run on the node that runs srun.
-    """
+def missing_commands() -> Iterator[str]:
+    """Yield a warning if Slurm's commands are not installed, as in a container."""
     if missing := [command for command in COMMANDS if shutil.which(command) is None]:
         yield (
             f"PATH lacks Slurm's {', '.join(missing)}. The job may not get nodes back, notice "
             "drains, or requeue after losing its first node. See "
             "docs/slurm-reference.md#slurms-commands-in-a-container."
         )
-    job = environment["SLURM_JOB_ID"]
-    script = _ask("scontrol", "write", "batch_script", job, "-")
-    if script and not re.search(r"^#SBATCH.*\s(--no-kill|-k)(\s|$)", script, re.M):
-        yield (
-            "The batch script lacks #SBATCH --no-kill. Unless you passed that option to sbatch, a "
-            "lost node ends the job."
-        )
+
+
+def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each missing option that the job needs to survive failures.
+
+    Slurm does not report these options, so this function searches the batch script and srun's
+    command line. It must run on the node that runs srun.
+    """
     if "SLURM_TASK_PID" in environment and (shell := _shell_above(environment["SLURM_TASK_PID"])):
         yield (
             f"A shell ({shell}) runs between srun and everstep. It would die of a preemption or "
@@ -139,6 +136,16 @@ def missing_options(environment: Mapping[str, str]) -> Iterator[str]:
         yield (
             "One worker that runs out of host memory will end the job. Pass --oom-kill-step=0 to "
             "srun."
+        )
+    if environment.get("SLURM_STEP_NUM_NODES") == "1":
+        # The other options are about surviving the loss of a node.
+        return
+    job = environment["SLURM_JOB_ID"]
+    script = _ask("scontrol", "write", "batch_script", job, "-")
+    if script and not re.search(r"^#SBATCH.*\s(--no-kill|-k)(\s|$)", script, re.M):
+        yield (
+            "The batch script lacks #SBATCH --no-kill. Unless you passed that option to sbatch, a "
+            "lost node ends the job."
         )
     step = _ask("scontrol", "show", "step", f"{job}.{environment['SLURM_STEP_ID']}") or ""
     for pid in re.findall(r"SrunHost:Pid=\S+:(\d+)", step):

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.allocation import requeues, slurm
 from everstep.elastic.allocation.requeues import Requeue, RequeueRecord, Training
-from everstep.elastic.allocation.time_limit import END_TIME, TimeLimit
+from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
 from everstep.elastic.config.limits import LimitExceeded
 from everstep.elastic.config.slurm import SlurmConfig
 from everstep.elastic.launch.run_spec import RunSpec
@@ -127,13 +127,11 @@ class SlurmJob:
 
     def warnings(self) -> Iterator[str]:
         """Yield what the batch script lacks for the job to survive. Call this on srun's node."""
+        yield from slurm.missing_commands()
         yield from slurm.missing_options(self._environment)
         self.limit.refresh()
         if not self.limit.is_known:
-            yield (
-                f"The time limit is unknown, so the job saves before it only on a signal. Export "
-                f"{END_TIME} in the batch script (docs/slurm.md)."
-            )
+            yield UNKNOWN
 
     def record(self) -> RequeueRecord:
         """Read the run's record. One that is missing or unreadable counts as empty."""

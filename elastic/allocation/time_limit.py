@@ -15,6 +15,10 @@ END_TIME = "SLURM_JOB_END_TIME"
 MARGIN_SECONDS = 30.0
 """The time that a job needs to exit and requeue, once it has saved."""
 MIN_NOTICE_SECONDS = 120.0
+UNKNOWN = (
+    "The time limit is unknown, so the job saves before it only on a signal. Export "
+    f"{END_TIME} in the batch script (docs/slurm.md)."
+)
 
 
 class TimeLimit:
@@ -39,6 +43,11 @@ class TimeLimit:
     def left(self) -> float:
         """The seconds until the limit."""
         return self._ends_at - self._now()
+
+    @property
+    def end_time(self) -> int:
+        """The limit as Slurm has given it. It must be finite."""
+        return round(self._ends_at + self._wall_offset)
 
     def notice(self, grace_seconds: float) -> float:
         """Return how long before the limit the job saves. A short allocation must train too."""

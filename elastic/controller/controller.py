@@ -89,6 +89,7 @@ from everstep.elastic.protocol.messages import (
     StepDone,
     StopRequested,
     StorageChecked,
+    TimeLimitNear,
     UserCodeSlow,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -462,6 +463,11 @@ class Controller:
         """Record a request to return to an earlier step."""
         return self._job.record_rollback_request(event)
 
+    def _time_limit_near(self, event: TimeLimitNear, now: float) -> list[Effect]:
+        """Make a checkpoint due, after which the job trains on."""
+        self._job.saves.record_time_limit(event)
+        return []
+
     def _heal_requested(self, event: HealRequested, now: float) -> list[Effect]:
         """Record that an injected fault is over."""
         return [FaultHealedEntry(fault=event.fault)]
@@ -574,6 +580,7 @@ _WHILE_LIVE: _Handlers = {
     ScaleRequested: Controller._scale_requested,
     UpdateRequested: Controller._update_requested,
     RollbackRequested: Controller._rollback_requested,
+    TimeLimitNear: Controller._time_limit_near,
     HealRequested: Controller._heal_requested,
 }
 

@@ -64,6 +64,7 @@ from everstep.elastic.protocol.messages import (
     SaveSkipped,
     ShardWritten,
     StepDone,
+    TimeLimitNear,
 )
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.topology import Member
@@ -133,6 +134,7 @@ class Saves:
         self._failures = 0
         self._request: SaveRequested | None = None
         self._retry: str | None = None
+        self._time_limit: TimeLimitNear | None = None
         self._skip_is_noted = self._request_is_left_out = False
         self._last_at: float | None = None
         self._interval = SaveInterval(workers, now)
@@ -324,6 +326,12 @@ class Saves:
                 if len(save.finalized) == part.total:
                     effects += self._complete_save(part.checkpoint, sum(save.sizes.values()))
         return effects
+
+    def record_time_limit(self, limit: TimeLimitNear) -> None:
+        """Make a save due, once for each time limit."""
+        if limit != self._time_limit:
+            self._time_limit = limit
+            self._retry = "the allocation is close to its time limit"
 
     def record_failure(self) -> None:
         """Count a failure that interrupted the job."""

@@ -65,6 +65,7 @@ from everstep.elastic.protocol.messages import (
     Stop,
     StopRequested,
     StoreMessage,
+    TimeLimitNear,
     WholePlan,
     WorkerStatus,
 )
@@ -120,6 +121,7 @@ class JobSnapshot:
     update_requests: tuple[UpdateRequested, ...] = ()
     rollback_requests: tuple[RollbackRequested, ...] = ()
     record: FailureRecord = field(default_factory=FailureRecord)
+    time_limit: TimeLimitNear | None = None
 
     @property
     def generation(self) -> int:
@@ -182,6 +184,7 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
         save_requests={request.tier: request for request in every(SaveRequested)},
         finalizes={finalize.tier: finalize for finalize in every(Finalize)},
         record=next(iter(every(FailureRecord)), FailureRecord()),
+        time_limit=next(iter(every(TimeLimitNear)), None),
         scale=next(iter(every(ScaleState)), None),
         scale_requested=next(iter(every(ScaleRequested)), None),
         rollback_requests=tuple(sorted(every(RollbackRequested), key=lambda request: request.id)),
@@ -299,6 +302,9 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
         result += job.tiers[Tier.LOCAL].record_local_checkpoints(record.parts)
     job.resume_ending(recorded.save_requests.get(Tier.SHARED))
     result += job.recall(recorded.statuses.values(), event.journaled, now)
+    if recorded.time_limit is not None:
+        # The previous leader may not have got to it, and a second save does no harm.
+        job.saves.record_time_limit(recorded.time_limit)
     for rollback in recorded.rollback_requests:
         result += job.record_rollback_request(rollback)
     if recorded.generation:

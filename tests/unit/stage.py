@@ -59,6 +59,7 @@ from everstep.elastic.protocol.messages import (
     ShardWritten,
     StopRequested,
     StoreMessage,
+    TimeLimitNear,
     WorkerStatus,
 )
 from everstep.elastic.protocol.plan import Plan
@@ -161,7 +162,7 @@ class Stage:
                     self._statuses[note.member] = updated_status(known, note)
                 summed = NodeProgress(node, notes, tuple(self._statuses.values()), stall)
                 self.stored[key_of("job", summed)] = summed
-            case AgentRecord() | NodeReport() | NodeAlive() | ComponentFault():
+            case AgentRecord() | NodeReport() | NodeAlive() | ComponentFault() | TimeLimitNear():
                 self.stored[key_of("job", event)] = event
             case StopRequested() | DrainRequested() | ScaleRequested() | UpdateRequested():
                 self.stored[key_of("job", event)] = event

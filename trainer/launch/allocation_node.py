@@ -31,7 +31,7 @@ from everstep.elastic.allocation.node_membership import (
 )
 from everstep.elastic.allocation.node_numbers import NodeNumbers
 from everstep.elastic.allocation.requeues import Requeue
-from everstep.elastic.allocation.slurm import end_if_script_is_lost
+from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port
 from everstep.elastic.allocation.slurm_job import Outcome, SlurmJob
 from everstep.elastic.checkpoint.retries import retried
 from everstep.elastic.config.store import StoreConfig
@@ -73,6 +73,7 @@ from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.prepare import all_settings
 from everstep.trainer.launch.roles import KUBE_NODE
+from everstep.trainer.launch.srun_step import following_step
 from everstep.trainer.views.job_output import notifier, shown_job, shown_node
 
 FINAL = (ExitCode.COMPLETED, ExitCode.FAILED_ON_RESULT_VALIDATION)
@@ -98,6 +99,7 @@ def run_node(
     `read_given` returns the user's settings, as far as they are known without reading the job.
     """
     outlive_terminal()
+    forget_pty_port(os.environ)
     run_dir = run_dir.absolute()
     with (
         os.fdopen(os.dup(STDERR), "wb") as output,
@@ -418,7 +420,12 @@ def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tup
             else:
                 node = work.allocation.node
                 showing.enter_context(shown_node(job.config, job.run.logs, node, stdout, _say))
-            result = asyncio.run(serve_node(work, say if is_first else _say))
+                say = _say
+            if work.controller and not work.allocation.is_slurm:
+                nodes = work.allocation.nodes
+                step = following_step(job.config, job.run, say, nodes=nodes, is_first=is_first)
+                showing.enter_context(step)
+            result = asyncio.run(serve_node(work, say))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
         if work.is_late or work.facts.reason or work.has_trained():
             # The job is running, and continues without this node.

@@ -45,7 +45,7 @@ from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import Resumable
 from everstep.trainer.script import snapshot
-from everstep.trainer.views.job_output import shown_job
+from everstep.trainer.views.job_output import notifier, shown_job
 
 PASSWORD = "EVERSTEP_STORE_PASSWORD"
 """The environment variable in which the launcher passes the store's password to its children."""
@@ -138,7 +138,10 @@ def _run(
 ) -> RunResult:
     """Run a job after its run directory has been prepared. Raises RunRefused if it cannot start."""
     run_dir = run.run_dir
-    with shown_job(config, title, run.logs, run.all_nodes) as listener:
+    with (
+        shown_job(config, title, run.logs, run.all_nodes) as listener,
+        _in_srun_step(config, run, listener),
+    ):
         if sentence := found.describe(run_dir):
             listener(LauncherNotice(says=sentence))
         try:
@@ -150,6 +153,17 @@ def _run(
             raise RunRefused(str(error)) from None
         except Exception as error:
             return RunResult("failed", log_error(error, run.logs), {})
+
+
+def _in_srun_step(
+    config: RunConfig, run: RunSpec, listener: Listener
+) -> contextlib.AbstractContextManager[None]:
+    if "SLURM_STEP_ID" not in os.environ:
+        return contextlib.nullcontext()
+    # Other jobs do not wait for these imports.
+    from everstep.trainer.launch.srun_step import following_step
+
+    return following_step(config, run, notifier(config, listener, print), nodes=1, is_first=True)
 
 
 def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResult:

@@ -65,6 +65,7 @@ from everstep.elastic.protocol.messages.requests import (
     RollbackRequested,
     ScaleRequested,
     StopRequested,
+    TimeLimitNear,
 )
 from everstep.elastic.protocol.messages.worker_reports import (
     Anomaly,
@@ -187,6 +188,7 @@ __all__ = [
     "StorageChecked",
     "StorageHolds",
     "StoreMessage",
+    "TimeLimitNear",
     "UserCodeSlow",
     "WarmSpares",
     "WarmedUp",
@@ -267,6 +269,7 @@ Requested = (
     | UpdateRequested
     | HealRequested
     | RollbackRequested
+    | TimeLimitNear
 )
 """The requests that users and other processes send to the controller."""
 HandedIn = Requested | ProfileRequested

@@ -58,6 +58,13 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
         return cls(reason, save=save, is_urgent=name == "SIGTERM", stopped_by=stopped_by)
 
 
+class TimeLimitNear(msgspec.Struct, frozen=True, tag="TimeLimitNear", array_like=True):
+    """A request to save a checkpoint and train on. Key ``requests/time-limit``."""
+
+    end_time: int
+    """The allocation's limit as a Unix time. Several nodes ask, and each limit gets one save."""
+
+
 class Relaunch(msgspec.Struct, frozen=True, array_like=True):
     """A job's request that its launchers start it again at once, with other settings."""
 

@@ -93,7 +93,6 @@ def test_each_change_is_tried_despite_the_requeues_signal_and_refusals(start):
 
 def test_a_script_of_the_users_own_is_warned_of_oom_kill_step(monkeypatch):
     monkeypatch.setattr(slurm, "_ask", lambda *_: None)
-    monkeypatch.setattr(slurm, "COMMANDS", ())
     step = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"}
     assert not [*slurm.missing_options(step | {"SLURM_OOM_KILL_STEP": "0"})]
     (warning,) = slurm.missing_options(step | {"SLURM_OOM_KILL_STEP": "1"})
@@ -103,5 +102,5 @@ def test_a_script_of_the_users_own_is_warned_of_oom_kill_step(monkeypatch):
 def test_a_container_without_slurms_commands_is_warned(tmp_path, monkeypatch):
     (tmp_path / "sinfo").touch(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    (warning,) = slurm.missing_options({"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0"})
+    (warning,) = slurm.missing_commands()
     assert "lacks Slurm's scontrol, scancel, squeue." in warning

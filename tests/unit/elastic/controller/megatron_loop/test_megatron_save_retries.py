@@ -1,10 +1,16 @@
-"""The controller asks Megatron's ranks to make up for a failed save."""
+"""The controller asks the ranks to make up for a failed save, and to save before a limit."""
 
 import pytest
 from megatron_stage import SAVES, MegatronStage
 
 from everstep.elastic.checkpoint.manifest import CheckpointId
-from everstep.elastic.protocol.messages import SaveFailed, SaveRequested
+from everstep.elastic.protocol.messages import (
+    OwnFilesObserved,
+    SaveFailed,
+    SaveRequested,
+    TimeLimitNear,
+)
+from everstep.elastic.protocol.own_files import OwnFiles
 
 
 @pytest.fixture
@@ -56,3 +62,27 @@ def test_each_attempt_counts_until_one_succeeds(stage):
     fail(stage, 3)
     assert [each["failures"] for each in stage.entries("checkpoint_given_up")] == [1, 2]
     assert requests_after(stage, 600) == []
+
+
+def test_each_time_limit_gets_one_save_that_does_not_end_the_job(stage):
+    for step, (end_time, requests) in enumerate([(100, [0]), (100, []), (200, [2])]):
+        stage.commit(step)
+        stage.handle(TimeLimitNear(end_time))
+        assert requests_after(stage, 1) == requests
+        stage.finalize(step + 1)
+    assert not any(request.last for request in stage.sent(SaveRequested))
+
+
+def test_a_new_leader_saves_before_the_time_limit(stage):
+    stage.commit(3)
+    stage.handle(TimeLimitNear(100))
+    stage.succeed()
+    assert requests_after(stage, 1) == [3]
+
+
+def test_time_limit_gets_no_checkpoint_that_would_lack_the_scripts_files(stage):
+    own = OwnFiles(files=("ema.pt",), why_no_snapshots="it was saved", lacks_in_extra_saves=True)
+    first = stage.ranks[0]
+    stage.report(first.device.node, OwnFilesObserved(stage.plan.generation, first, 0, own))
+    stage.handle(TimeLimitNear(100))
+    assert requests_after(stage, 1) == []
