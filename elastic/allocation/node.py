@@ -130,6 +130,7 @@ class _Node:
         self._stop_signals = StopSignals(self._asked)
         self._tasks: list[asyncio.Task[Any]] = []
         self._controller: asyncio.Task[None] | None = None
+        self._serves_metrics = False
         self._etcd: asyncio.Task[None] | None = None
         self._held = AsyncExitStack()
         self._is_terminated = asyncio.Event()
@@ -173,7 +174,7 @@ class _Node:
                     remedy = f"Launch all nodes again to resume from {work.run.save}."
                     result = End(result.exit_code, f"{result.says} {remedy}", result.again)
                 await self._last_writes.await_logs()
-                if self._controller and work.run.metrics.port and not self._is_in_a_hurry:
+                if self._controller and self._serves_metrics and not self._is_in_a_hurry:
                     await asyncio.wait([self._controller], timeout=READER_SECONDS)
                 return result
             finally:
@@ -189,6 +190,7 @@ class _Node:
 
     async def _serve(self) -> None:
         work, run = self._work, self._work.run
+        keeper = self._start_controller() if work.controller else None
         lost = self._loop.call_later(self._patience, self._lose_store)
         opening = reached(work.store, run.logs / "etcd.log", self._notify)
         store = await self._held.enter_async_context(opening)
@@ -197,8 +199,8 @@ class _Node:
         self._watch.has_store = True
         over = self._start(wait_until_over(store, self._job))
         self._start_watching(store)
-        if work.controller:
-            self._start_controller(store)
+        if keeper is not None:
+            self._admit_controller(keeper, store)
         node = work.allocation.node
         async with joined_agent(
             run, store, node, work.host, self._notify, work.kube_node
@@ -273,13 +275,20 @@ class _Node:
         while await store.get(start_key(self._job)) != start:
             await asyncio.sleep(LOOK_SECONDS / 4)
 
-    def _start_controller(self, store: Store) -> None:
+    def _start_controller(self) -> ProcessKeeper:
         work = self._work
         name = f"controller{work.allocation.node}"
         spec = ProcessSpec(name, (*work.controller, "--name", name))
         environment = ChainMap(work.facts.variables(), os.environ)
-        keeper = ProcessKeeper(spec, work.run.logs, environment, LastResort(store, self._job, name))
+        keeper = ProcessKeeper(spec, work.run.logs, environment, starts_ahead=True)
         self._controller = self._start(keeper.run())
+        return keeper
+
+    def _admit_controller(self, keeper: ProcessKeeper, store: Store) -> None:
+        work = self._work
+        name = keeper.spec.name
+        keeper.go_on(LastResort(store, self._job, name))
+        self._serves_metrics = bool(work.run.metrics.port)
         if work.slurm_job is not None:
             names = {node_info.node: node_info.name for node_info in work.membership.node_infos}
             workers = work.run.shape.workers
