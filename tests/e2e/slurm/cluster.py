@@ -5,7 +5,6 @@ import re
 import shutil
 import socket
 import subprocess
-import time
 import uuid
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -83,8 +82,10 @@ class Slurm:
     def shorten_hold(self, number):
         """Spare a pending job Slurm's two minutes, where it could not do so itself."""
         with suppress(ValueError):  # The time is Unknown.
-            eligible_at = datetime.fromisoformat(self.job(number)["EligibleTime"]).timestamp()
-            if eligible_at > time.time() + 30:
+            fields = self.job(number)
+            requeued_at = datetime.fromisoformat(fields["SubmitTime"])
+            eligible_at = datetime.fromisoformat(fields["EligibleTime"])
+            if (eligible_at - requeued_at).total_seconds() > 30:
                 self("scontrol", "update", f"JobId={number}", "StartTime=now+5")
 
     def tasks(self, *nodes, having="SLURMD_NODENAME"):
