@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -26,6 +27,10 @@ from everstep.trainer.cli.options import (
     with_new_stage,
 )
 from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+
+if TYPE_CHECKING:
+    from everstep.elastic.faults.schema import Fault
+    from everstep.trainer.config.run import RunConfig
 
 RunningJob = Annotated[
     Path,
@@ -179,6 +184,7 @@ def agent(
     if node is None:
         from everstep.trainer.launch.allocation_node import run_node
         from everstep.trainer.launch.early_settings import given_settings
+        from everstep.trainer.launch.loops import importing_ahead_for_file
         from everstep.trainer.launch.read_job import read_job
         from everstep.trainer.launch.written_job import Use
 
@@ -191,10 +197,17 @@ def agent(
             refuse("--linger and --drained-exit-code work only with --node. Remove them.")
         allocation = replace(allocation, host=host or allocation.host)
         use = Use(trains=True, run_dir=run_dir)
-        read = partial(read_job, config, overrides, faults, allocation, use)
-        raise typer.Exit(
-            run_node(allocation, read, run_dir, partial(given_settings, overrides, config))
-        )
+        given = partial(given_settings, overrides, config)
+        ahead = ExitStack()
+
+        def read() -> tuple[RunConfig, tuple[Fault, ...]]:
+            # Only here does the node wait for the file's storage, and it may then call this again.
+            ahead.close()
+            ahead.enter_context(importing_ahead_for_file(given(), run_dir))
+            return read_job(config, overrides, faults, allocation, use)
+
+        with ahead:
+            raise typer.Exit(run_node(allocation, read, run_dir, given))
     with refusing(ValueError, RuntimeError, OSError):
         file = read_job_file(config, overrides)
         number = node_number(node, os.environ, socket.gethostname())
