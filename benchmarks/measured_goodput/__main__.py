@@ -1,10 +1,11 @@
 """Measures the goodput of everstep, torchrun and ft_launcher, and checks the simulator against it.
 
-    python -m benchmarks.measured_goodput [--folder runs/measured-goodput] [--only torchrun-costs]
+    python -m benchmarks.measured_goodput [--folder runs/measured-goodput] [--only RUN]
 
-Each launcher trains on a local Slurm: with a slow repair, with an idle replacement, and in a short
-run that gives the simulator its costs. That takes 2.5 hours, root and `make system-tools`. Runs
-that have finished in the folder are not repeated, unless --only names them.
+Each launcher trains on a local Slurm through its first start, a time limit, a killed rank and a
+lost node, which is either replaced by an idle one or repaired slowly. That takes an hour on an
+otherwise idle machine, as well as root and `make system-tools`. Runs that have finished in the
+folder are not repeated, unless --only names them.
 """
 
 from __future__ import annotations
@@ -25,10 +26,9 @@ from benchmarks.measured_goodput.batch_scripts import (
     TORCHRUN,
 )
 from benchmarks.measured_goodput.records import Record
-from benchmarks.measured_goodput.replay import POLICIES, measured_costs, simulated_goodput
+from benchmarks.measured_goodput.replay import POLICIES, measured_costs, simulated_loss
 from benchmarks.measured_goodput.running import measure
 from benchmarks.measured_goodput.schedules import (
-    COSTS,
     IDLE_REPLACEMENT,
     SLOW_REPAIR,
     Schedule,
@@ -39,7 +39,7 @@ from tests.e2e.slurm.cluster import can_start
 RUNS = {
     f"{launcher}-{schedule.name}": (launcher, schedule)
     for launcher, schedule in (
-        *product(POLICIES, (COSTS, SLOW_REPAIR, IDLE_REPLACEMENT)),
+        *product(POLICIES, (IDLE_REPLACEMENT, SLOW_REPAIR)),
         (SHRINKING_TORCHRUN, SLOW_REPAIR),
     )
 }
@@ -81,35 +81,26 @@ def _read(folder: Path, launcher: str, schedule: Schedule) -> Record:
 
 
 def _report(folder: Path, console: Console) -> None:
-    step, _ = _read(folder, TORCHRUN, COSTS).step_and_save(PEERS_SAVE_INTERVAL)
-    table = Table("run", "goodput", "simulated", "lost with the rank", "lost with the node")
+    step, _ = _read(folder, TORCHRUN, IDLE_REPLACEMENT).step_and_save(PEERS_SAVE_INTERVAL)
+    table = Table("run", "goodput", "first start", "time limit", "killed rank", "lost node")
     for name, (launcher, schedule) in RUNS.items():
-        if schedule == COSTS:
-            continue
-        run = _read(folder, launcher, schedule)
-        with_rank = run.lost_seconds(0, schedule.lose_at, step)
-        with_node = run.lost_seconds(schedule.lose_at, schedule.seconds, step)
-        goodput = 1 - (with_rank + with_node) / schedule.seconds
-        simulated = ""
-        if launcher in POLICIES:
-            costs, replacement = measured_costs(launcher, _read(folder, launcher, COSTS), step)
-            simulated = f"{simulated_goodput(launcher, schedule, costs, replacement):.1%}"
-        table.add_row(name, f"{goodput:.1%}", simulated, f"{with_rank:.0f} s", f"{with_node:.0f} s")
+        losses = _read(folder, launcher, schedule).losses(step)
+        goodput = 1 - sum(losses) / schedule.seconds
+        table.add_row(name, f"{goodput:.1%}", *(f"{seconds:.0f} s" for seconds in losses))
     console.print(table)
     for launcher in POLICIES:
-        _report_repetition(folder, launcher, step, console)
+        _report_forecast(folder, launcher, step, console)
 
 
-def _report_repetition(folder: Path, launcher: str, step: float, console: Console) -> None:
-    short = _read(folder, launcher, COSTS)
-    full = _read(folder, launcher, IDLE_REPLACEMENT)
-    first, second = (run.lost_seconds(0, COSTS.seconds, step) for run in (short, full))
-    noise = 100 * abs(first - second) / IDLE_REPLACEMENT.seconds
-    costs, replacement = measured_costs(launcher, short, step)
+def _report_forecast(folder: Path, launcher: str, step: float, console: Console) -> None:
+    costs, replacement = measured_costs(launcher, _read(folder, launcher, IDLE_REPLACEMENT), step)
+    forecast = simulated_loss(launcher, SLOW_REPAIR, costs, replacement)
+    losses = _read(folder, launcher, SLOW_REPAIR).losses(step)
     listed = ", ".join(f"{name} {value:.2f}" for name, value in costs.items())
     console.print(
-        f"{launcher} lost {first:.0f} and {second:.0f} s in two runs with the same failures, a "
-        f"noise of {noise:.1f} points. Its costs: {listed}, replacement {replacement:.2f}"
+        f"With the slow repair, both failures cost {launcher} "
+        f"{losses.killed_rank + losses.lost_node:.0f} s. The simulator forecasts {forecast:.0f} s "
+        f"from the other run's costs: {listed}"
     )
 
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from benchmarks.measured_goodput.schedules import FIRST_LIMIT_MINUTES
+from everstep.elastic.allocation.requeues import EARLY_START
 from tests.e2e.marathon.job import NODES
 from tests.e2e.marathon.on_slurm import script_of_the_manual
-from tests.e2e.slurm.test_job_array import array_script_of_the_manual
 from tests.integration.store.servers import free_ports
 
 EVERSTEP = "everstep"
-EVERSTEP_ARRAY = "everstep-array"
 TORCHRUN = "torchrun"
 SHRINKING_TORCHRUN = "torchrun-shrinking"
 """It accepts a smaller allocation, which works only if the batch divides among fewer replicas."""
@@ -24,17 +24,28 @@ All save synchronously, since an asynchronous saver's imports take longer than t
 LOCAL_DISKS = "local"
 """The folder that has a folder for each node, which is lost with it."""
 
-# torchrun restarts ranks inside the allocation, and Slurm requeues the job if a node fails. If the
-# ranks shared their agent's store, they would find the stale keys of their previous start.
+# Like the peers' intervals and timeouts, these suit failures that are minutes apart.
+_TUNED_SETTINGS = "--set megatron.max_snapshot_overhead=null --set slurm.sinfo_seconds=5"
+
+# The peers save before their time limit as Megatron's examples do, and requeue as everstep does.
+_LIMIT = f'[ "$SLURM_RESTART_COUNT" ] || ARGS+=" --exit-duration-in-mins {FIRST_LIMIT_MINUTES - 1}"'
+_REQUEUE = f"""trap '' TERM
+scontrol requeue $SLURM_JOB_ID && scontrol update JobId=$SLURM_JOB_ID {EARLY_START}"""
+
+# torchrun restarts ranks inside the allocation. A lost node ends only the step, since Slurm's own
+# requeue would hold the job for two minutes. If the ranks shared their agent's store, they would
+# find the stale keys of their previous start.
 _TORCHRUN = """#!/bin/bash
-#SBATCH --nodes={min_nodes}-{nodes} --gpus-per-node=1 --exclusive --time=4:00:00
-#SBATCH --requeue --open-mode=append
+#SBATCH --nodes={min_nodes}-{nodes} --gpus-per-node=1 --exclusive
+#SBATCH --no-kill --requeue --open-mode=append
+{limit}
 export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1
 srun --ntasks-per-node=1 --cpu-bind=none bash -c 'exec python -m torch.distributed.run \
     --nnodes $SLURM_NNODES --nproc-per-node 1 --max-restarts 10 --local-addr 127.0.0.1 \
     --rdzv-backend c10d --rdzv-id $SLURM_JOB_ID --rdzv-endpoint 127.0.0.1:{port} \
     --rdzv-conf is_host=$((SLURM_NODEID == 0)) \
-    {script} $ARGS --save-interval {interval}' || scontrol requeue "$SLURM_JOB_ID"
+    {script} $ARGS --save-interval {interval}'
+{requeue}
 """
 
 # As in NVRx's reference deployment, each node is a task of a job array. The queued tasks are cold
@@ -42,7 +53,8 @@ srun --ntasks-per-node=1 --cpu-bind=none bash -c 'exec python -m torch.distribut
 # the number of ranks, and each launcher needs an address of its own. The timeouts are five
 # iterations, by NVRx's own safety factor.
 _FT_LAUNCHER = """#!/bin/bash
-#SBATCH --array=0-9%{nodes} --nodes=1 --gpus-per-node=1 --exclusive --time=4:00:00 --no-requeue
+#SBATCH --array=0-9%{nodes} --nodes=1 --gpus-per-node=1 --exclusive --requeue --open-mode=append
+{limit}
 srun --ntasks-per-node=1 --cpu-bind=none python -m nvidia_resiliency_ext.fault_tolerance.launcher \
     --nnodes {nodes} --nproc-per-node 1 --max-restarts 10 \
     --local-addr 127.0.0.$((SLURM_ARRAY_TASK_ID + 1)) \
@@ -54,15 +66,14 @@ srun --ntasks-per-node=1 --cpu-bind=none python -m nvidia_resiliency_ext.fault_t
     --non-persistent-ckpt-type local --non-persistent-save-interval {interval} \
     --non-persistent-local-ckpt-dir {disks}/$SLURMD_NODENAME \
     --replication --replication-jump 1 --replication-factor {nodes}
+{requeue}
 """
 
 
 def batch_script(launcher: str, script: Path) -> str:
     """Return what to submit to train with `script`, whose flags are in the variable ARGS."""
     if launcher == EVERSTEP:
-        return str(script_of_the_manual(script))
-    if launcher == EVERSTEP_ARRAY:
-        return str(array_script_of_the_manual(script, NODES, "--set \"health.burn_in='off'\""))
+        return str(script_of_the_manual(f"{_TUNED_SETTINGS} {script}"))
     template = _FT_LAUNCHER if launcher == FT_LAUNCHER else _TORCHRUN
     return template.format(
         nodes=NODES,
@@ -71,4 +82,6 @@ def batch_script(launcher: str, script: Path) -> str:
         script=script,
         interval=PEERS_SAVE_INTERVAL,
         disks=LOCAL_DISKS,
+        limit=_LIMIT,
+        requeue=_REQUEUE,
     )

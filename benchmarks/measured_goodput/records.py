@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import groupby, pairwise
 from statistics import median
+from typing import NamedTuple
 
 import msgspec
 
@@ -18,6 +19,15 @@ class Pass(msgspec.Struct, frozen=True):
     rank: int
     ranks: int
     pid: int
+
+
+class Losses(NamedTuple):
+    """The seconds that each event of a schedule has cost."""
+
+    first_start: float
+    time_limit: float
+    killed_rank: float
+    lost_node: float
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -36,14 +46,22 @@ class Record(msgspec.Struct, frozen=True):
 
     def progress(self, at: float, step_seconds: float) -> float:
         """Return the iteration that the job is in at this time, with the fraction that is done."""
-        iterations = self.iterations()
-        begun = [each for each in iterations if each.at <= at] or iterations[:1]
+        begun = [each for each in self.iterations() if each.at <= at]
+        if not begun:
+            return self.passes[0].iteration
         return begun[-1].iteration + min(1.0, (at - begun[-1].at) / step_seconds)
 
     def lost_seconds(self, start: float, end: float, step_seconds: float) -> float:
         """Return how much less time an undisturbed job needs for the progress of this period."""
         iterations = self.progress(end, step_seconds) - self.progress(start, step_seconds)
         return end - start - iterations * step_seconds
+
+    def losses(self, step_seconds: float) -> Losses:
+        """Divide the lost time among the events. Each also gets the saves until the next one."""
+        schedule = self.schedule
+        started_at = self.iterations()[1].at
+        times = (0, started_at, schedule.kill_at, schedule.lose_at, schedule.seconds)
+        return Losses(*(self.lost_seconds(*period, step_seconds) for period in pairwise(times)))
 
     def step_and_save(self, save_interval: int) -> tuple[float, float]:
         """Return the median seconds of an iteration at full size, and what a save adds to them."""

@@ -1,4 +1,4 @@
-"""Gives the simulator a schedule, with the costs from a launcher's run of `COSTS`."""
+"""Gives the simulator a schedule's failures, with the costs from a run with an idle replacement."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from statistics import mean
 
 from benchmarks.measured_goodput.batch_scripts import (
     EVERSTEP,
-    EVERSTEP_ARRAY,
     FT_LAUNCHER,
     PEERS_SAVE_INTERVAL,
     TORCHRUN,
@@ -23,7 +22,6 @@ from tests.e2e.marathon.job import BATCH, NODES, SAVE_INTERVAL
 
 POLICIES = {
     EVERSTEP: Policy.MEGATRON,
-    EVERSTEP_ARRAY: Policy.MEGATRON,
     FT_LAUNCHER: Policy.NVRX,
     TORCHRUN: Policy.TORCHRUN,
 }
@@ -82,26 +80,29 @@ def _save_interval(launcher: str) -> int:
     return int(SAVE_INTERVAL) if POLICIES[launcher] is Policy.MEGATRON else PEERS_SAVE_INTERVAL
 
 
-def simulated_goodput(
+def simulated_loss(
     launcher: str, schedule: Schedule, costs: dict[str, float], replacement_seconds: float
 ) -> float:
-    """Return the simulator's forecast, for which it sees nothing of the schedule's real run."""
+    """Forecast the seconds that both failures cost, without seeing the schedule's real run."""
+    interval = _save_interval(launcher) * costs["step"]
+    # The simulated job begins with a checkpoint, and a failure comes halfway to the next one.
+    begins_at = schedule.kill_at - interval / 2
+    seconds = schedule.seconds - begins_at
     outage = schedule.repair_seconds or replacement_seconds
     failures = [
-        Failure(schedule.kill_at, KILLED_RANK, 1, 0),
-        Failure(schedule.lose_at, LOST_NODE, 1, outage),
+        Failure(schedule.kill_at - begins_at, KILLED_RANK, 1, 0),
+        Failure(schedule.lose_at - begins_at, LOST_NODE, 1, outage),
     ]
     scenario = Scenario(
         SHAPE,
         domain=1,
         node=1,
-        days=schedule.seconds / DAY,
+        days=seconds / DAY,
         costs=FREE | costs,
-        interval=_save_interval(launcher) * costs["step"],
+        interval=interval,
         snapshot_limit=None,
         time_limit=4 * HOUR,
-        job_array=launcher == EVERSTEP_ARRAY,
         requeue_to_grow=True,
     )
     policy = POLICIES[launcher]
-    return simulate(scenario, failures, [policy])[policy].goodput
+    return seconds * (1 - simulate(scenario, failures, [policy])[policy].goodput)

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import compileall
 import os
 import shutil
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+import psutil
 
+import everstep
 from benchmarks.measured_goodput.batch_scripts import FT_LAUNCHER, LOCAL_DISKS, batch_script
 from benchmarks.measured_goodput.records import Pass, Record
-from benchmarks.measured_goodput.schedules import KILLED_RANK, LOST_NODE, Schedule
+from benchmarks.measured_goodput.schedules import (
+    FIRST_LIMIT_MINUTES,
+    KILLED_RANK,
+    LOST_NODE,
+    Schedule,
+)
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 from tests.add_ons import add_on
 from tests.e2e.marathon.job import NODES, Job, node_variables
@@ -21,10 +30,8 @@ from tests.e2e.slurm.cluster import Slurm, local_slurm
 SCRIPT = Path(__file__).with_name("pretrain_paced.py")
 FLAGS = "--train-iters 100000 --eval-interval 100000"
 """The run is far from its end, and never evaluates."""
-WARM_UP_ITERATIONS = 3
-MAX_START_SECONDS = 300
 MAX_SILENT_SECONDS = 10
-"""A run must end while it trains, or else its last iterations might yet be lost."""
+"""A job must be training at each event, or else its loss would count toward the next one."""
 
 
 def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
@@ -41,9 +48,12 @@ def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
         slurm.environment["ARGS"] = " ".join([*job.flags, FLAGS])
         if launcher == FT_LAUNCHER:
             slurm.environment["PYTHONPATH"] += f":{add_on('nvrx')}"
-        slurm("sbatch", input=batch_script(launcher, script), cwd=folder)
+        # The first run must not be the only one that pays for empty caches.
+        for package in Path(everstep.__file__).parent.glob("*/"):
+            compileall.compile_dir(package, quiet=2)
+        slurm("python", "-c", f"import {script.stem}", cwd=script.parent)
         try:
-            return _Run(job, slurm).play(schedule)
+            return _Run(job, slurm, batch_script(launcher, script)).play(schedule)
         finally:
             shutil.copy(scratch / "slurmctld.log", folder)
 
@@ -51,65 +61,93 @@ def measure(launcher: str, schedule: Schedule, folder: Path) -> Record:
 class _Run:
     """A submitted job, and what its cluster does to it."""
 
-    def __init__(self, job: Job, slurm: Slurm) -> None:
+    def __init__(self, job: Job, slurm: Slurm, script: str) -> None:
         self._job = job
         self._slurm = slurm
         self._allocated_at: dict[str, float] = {}
+        self._began = time.monotonic()
+        options = ("--parsable", f"--time={FIRST_LIMIT_MINUTES}")
+        self._id = slurm("sbatch", *options, input=script, cwd=job.folder)
 
     def play(self, schedule: Schedule) -> Record:
-        began = self._warm_up()
-        self._watch_until(began + schedule.kill_at)
+        self._pass_time_limit(schedule.kill_at)
+        self._train_until(schedule.kill_at)
         self._kill_rank()
-        self._watch_until(began + schedule.lose_at)
-        self._lose(LOST_NODE)
+        self._train_until(schedule.lose_at)
+        node = self._lose_node()
         if schedule.repair_seconds:
-            self._watch_until(began + schedule.lose_at + schedule.repair_seconds)
-            self._repair(LOST_NODE)
-        self._watch_until(began + schedule.seconds)
-        passes = [msgspec.structs.replace(each, at=each.at - began) for each in self._passes()]
-        if passes[-1].at < schedule.seconds - MAX_SILENT_SECONDS:
-            raise RunError(f"The job has not recovered in time. See {self._job.folder}.")
-        return Record(
-            schedule=schedule,
-            passes=[each for each in passes if 0 <= each.at <= schedule.seconds],
-            allocated_at={node: at - began for node, at in self._allocated_at.items()},
-        )
+            self._watch_until(schedule.lose_at + schedule.repair_seconds)
+            self._slurm.boot(node)
+            self._say(f"repaired n{node}")
+        self._train_until(schedule.seconds)
+        return Record(schedule, self._passes(), self._allocated_at)
+
+    def _now(self) -> float:
+        return time.monotonic() - self._began
 
     def _passes(self) -> list[Pass]:
         whole_lines = self._job.passes.read_bytes().rpartition(b"\n")[0]
-        return msgspec.json.Decoder(Pass).decode_lines(whole_lines)
+        passes = msgspec.json.Decoder(Pass).decode_lines(whole_lines)
+        return [msgspec.structs.replace(each, at=each.at - self._began) for each in passes]
 
-    def _warm_up(self) -> float:
-        """Wait for the first iteration that counts, and return when it began."""
-        deadline = time.monotonic() + MAX_START_SECONDS
-        while time.monotonic() < deadline and self._slurm("squeue", "-h"):
-            times = [each.at for each in self._passes() if each.iteration > WARM_UP_ITERATIONS]
-            if times:
-                return min(times)
-            self._watch_until(time.monotonic() + 1)
-        raise RunError(f"The job did not begin to train. Its logs are in {self._job.folder}.")
+    def _pass_time_limit(self, spares_from: float) -> None:
+        """Wait until the job has requeued itself, and give its next allocations four hours."""
+        self._wait_for(self._passes, "begun to train")
+        # An array's queued tasks would take the places of the requeued ones.
+        for spare in self._jobs("PENDING"):
+            self._update(spare, f"StartTime=now+{spares_from - self._now():.0f}")
+        self._wait_for(lambda: not self._jobs("RUNNING"), "requeued itself")
+        self._update(self._id, "TimeLimit=4:00:00")
+        self._say("reached the time limit")
+
+    def _jobs(self, state: str) -> list[str]:
+        return str(self._slurm("squeue", "-h", "--array", "-t", state, "-o", "%i")).split()
+
+    def _update(self, job: str, change: str) -> None:
+        self._slurm("scontrol", "update", f"JobId={job}", change)
+
+    def _wait_for(self, condition: Callable[[], object], done: str) -> None:
+        while not condition():
+            if self._now() > 60 * FIRST_LIMIT_MINUTES:
+                raise RunError(f"The job has not {done} in time. See {self._job.folder}.")
+            self._watch_until(self._now() + 1)
+
+    def _train_until(self, end: float) -> None:
+        self._watch_until(end)
+        if self._passes()[-1].at < end - MAX_SILENT_SECONDS:
+            raise RunError(f"The job is not training after {end:.0f} s. See {self._job.folder}.")
 
     def _watch_until(self, end: float) -> None:
-        while time.monotonic() < end:
+        while self._now() < end:
             nodes = self._slurm("sinfo", "-hN", "-t", "allocated", "-o", "%N").split()
-            now = time.monotonic()
+            now = self._now()
             self._allocated_at = {node: self._allocated_at.get(node, now) for node in nodes}
+            if not nodes and self._id in self._jobs("PENDING"):
+                # Without accounting, Slurm 22.05 refuses the request of a job that has lost a node.
+                self._slurm.shorten_hold(self._id)
             time.sleep(max(0.0, min(1.0, end - now)))
 
-    def _lose(self, node: int) -> None:
-        self._slurm.lose(node)
-        shutil.rmtree(self._job.folder / LOCAL_DISKS / f"n{node}", ignore_errors=True)
-        self._say(f"lost n{node}")
-
-    def _repair(self, node: int) -> None:
-        self._slurm.boot(node)
-        self._say(f"repaired n{node}")
+    def _process_of(self, rank: int) -> psutil.Process:
+        pid = [each.pid for each in self._passes() if each.rank == rank][-1]
+        return {task.pid: task for task in self._slurm.tasks(*range(NODES + 1))}[pid]
 
     def _kill_rank(self) -> None:
-        pid = [each.pid for each in self._passes() if each.rank == KILLED_RANK][-1]
-        tasks = {task.pid: task for task in self._slurm.tasks(*range(NODES))}
-        tasks[pid].kill()
+        self._process_of(KILLED_RANK).kill()
         self._say(f"killed rank {KILLED_RANK}")
+
+    def _lose_node(self) -> int:
+        """Lose the job's last node, and return its number in the cluster."""
+        hosts = {}
+        for rank in range(NODES):
+            variables = self._process_of(rank).environ()
+            position = variables.get("SLURM_ARRAY_TASK_ID") or variables["SLURM_NODEID"]
+            hosts[int(position)] = variables["SLURMD_NODENAME"]
+        host = hosts[LOST_NODE]
+        node = int(host.removeprefix("n"))
+        self._slurm.lose(node)
+        shutil.rmtree(self._job.folder / LOCAL_DISKS / host, ignore_errors=True)
+        self._say(f"lost {host}")
+        return node
 
     def _say(self, event: str) -> None:
         progress(f"{self._job.folder.name}: {event} in iteration {self._passes()[-1].iteration}")

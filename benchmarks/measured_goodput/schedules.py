@@ -1,28 +1,27 @@
-"""The failures of a run, in seconds from the moment at which it has warmed up."""
+"""What happens to a job, in seconds from its submission."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
+FIRST_LIMIT_MINUTES = 2
+"""The time limit of the first allocation. Later ones have the manual's four hours."""
 KILLED_RANK = 1
 LOST_NODE = 2
-"""ft_launcher could not replace the first node."""
+"""Its position in the job. ft_launcher could not replace the first node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """What happens to a job, whatever its launcher. Each has time to recover from every event."""
+    """The failures after the time limit. Every launcher has time to recover from each of them."""
 
     name: str
-    seconds: float = 750
-    kill_at: float = 15
-    lose_at: float = 165
-    """By then, everstep no longer takes a snapshot of every iteration, as it does at first."""
+    seconds: float
+    kill_at: float = 180
+    lose_at: float = 240
     repair_seconds: float | None = None
     """If this is None, the node never returns, but the cluster has an idle one."""
 
 
-SLOW_REPAIR = Schedule("slow-repair", repair_seconds=300)
-IDLE_REPLACEMENT = Schedule("idle-replacement")
-COSTS = Schedule("costs", seconds=480)
-"""A shorter repetition of that, which gives the simulator its costs, and shows the noise."""
+IDLE_REPLACEMENT = Schedule("idle-replacement", seconds=390)
+SLOW_REPAIR = Schedule("slow-repair", seconds=640, repair_seconds=300)
