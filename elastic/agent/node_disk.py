@@ -18,7 +18,7 @@ from everstep.elastic.checkpoint.node_directory import (
 )
 from everstep.elastic.checkpoint.node_local import LocalCheckpoint
 from everstep.elastic.checkpoint.served_files import FileServer
-from everstep.elastic.linux.threads import Threads
+from everstep.elastic.linux.threads import Threads, in_thread
 from everstep.elastic.protocol.messages import RemoveOld
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.health.formatting import duration
@@ -75,10 +75,9 @@ class NodeDisk:
 
     async def _done(self, work: Callable[[], Result]) -> Result | None:
         """Run `work` in a thread and return its result, or None if the disk fails or times out."""
-        loop = asyncio.get_running_loop()
         with self._errors.contained("Looking after the node-local checkpoints"):
             try:
-                return await asyncio.wait_for(loop.run_in_executor(Threads(), work), LIST_SECONDS)
+                return await asyncio.wait_for(in_thread(work), LIST_SECONDS)
             except TimeoutError:
                 self._report(f"{self._directory} does not answer within {duration(LIST_SECONDS)}")
             except OSError as error:

@@ -16,7 +16,7 @@ import logging
 import math
 from collections.abc import Callable
 
-from everstep.elastic.linux.threads import Threads
+from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.job import FilesWrittenLateEntry
 from everstep.elastic.protocol.journal.notices import FilesWaitNotice, LauncherNotice
 from everstep.elastic.run_files.journal import Recorder
@@ -68,9 +68,7 @@ class BackgroundWrites:
             if early or not self._recorder.waiting or now < self._retry_at:
                 return
             self._began_at = now
-            self._attempt = self._loop.run_in_executor(
-                Threads(), self._recorder.write, lambda: self._loop.time() < leads_until
-            )
+            self._attempt = in_thread(self._recorder.write, lambda: self._loop.time() < leads_until)
             if not self._attempt.done():
                 await asyncio.wait([self._attempt], timeout=WRITE_WAIT_SECONDS)
         if not self._attempt.done():
@@ -100,7 +98,7 @@ class BackgroundWrites:
         if self._failing_since is not None:
             # If the journal is writable now, it records which lines were dropped.
             self._succeeded()
-        last = self._loop.run_in_executor(Threads(), self._recorder.write)
+        last = in_thread(self._recorder.write)
         waited = await self._outwait(last, patience)
         if not last.done():
             return f"the final write did not finish within {waited:.0f} s"
@@ -128,7 +126,7 @@ class BackgroundWrites:
 
     async def _summarize(self) -> None:
         """Try to write the summary. It only repeats the other files, so the job can do without."""
-        writing = self._loop.run_in_executor(Threads(), self._recorder.conclude)
+        writing = in_thread(self._recorder.conclude)
         if not writing.done():
             await asyncio.wait([writing], timeout=SUMMARY_SECONDS)
         if not writing.done():
