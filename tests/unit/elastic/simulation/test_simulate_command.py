@@ -182,7 +182,8 @@ def test_setting_and_option_both_let_a_slurm_job_requeue_to_grow(job):
     )
     assert by_option == by_setting
     assert by_option["degraded"] < plain["degraded"] / 10
-    assert plain["limit"] == pytest.approx(476 / (168 * 3600), rel=0.05)
+    pause = 68 + 30 + 287 + 21  # the save, the requeue, the restart, and everstep's own start
+    assert plain["limit"] == pytest.approx(pause / (168 * 3600), rel=0.05)
 
 
 def test_job_of_megatrons_loop_is_simulated_on_both_loops(job):
