@@ -28,7 +28,10 @@ LOCAL_DISKS = "local"
 _TUNED_SETTINGS = "--set megatron.max_snapshot_overhead=null --set slurm.sinfo_seconds=5"
 
 # The peers save before their time limit as Megatron's examples do, and requeue as everstep does.
-_LIMIT = f'[ "$SLURM_RESTART_COUNT" ] || ARGS+=" --exit-duration-in-mins {FIRST_LIMIT_MINUTES - 1}"'
+# The flag adds an all-reduce, so an array's task that joins later must not have it.
+_LIMIT = f"""if ((SLURM_RESTART_COUNT == 0 && SLURM_ARRAY_TASK_ID < {NODES})); then
+    ARGS+=" --exit-duration-in-mins {FIRST_LIMIT_MINUTES - 1}"
+fi"""
 _REQUEUE = f"""trap '' TERM
 scontrol requeue $SLURM_JOB_ID && scontrol update JobId=$SLURM_JOB_ID {EARLY_START}"""
 
