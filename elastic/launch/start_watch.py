@@ -47,6 +47,9 @@ class StartWatch:
     the reason, in any thread, and returns the code with which the process exits at once.
     """
 
+    errors_outlasted = 0
+    """How often storage has failed under any watch of this process."""
+
     def __init__(
         self,
         folders: Sequence[Path],
@@ -97,6 +100,7 @@ class StartWatch:
                     outage = self.outage_in(error)
                     if outage is None:
                         raise
+                    StartWatch.errors_outlasted += 1
                     is_news = deadline == math.inf
                     # A refusal may come after retries of its own.
                     since = time.monotonic() if isinstance(error, OSError) else began_at

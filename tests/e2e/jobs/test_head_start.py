@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import signal
@@ -12,12 +13,14 @@ from contextlib import closing
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psutil
 import pytest
 from msgspec.structs import replace
 
 from everstep.elastic.agent.spawn import Child
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.health.events import DeviceId
 from everstep.trainer.launch.megatron import head_start
 from everstep.trainer.launch.megatron.head_start import HeadStart, last_code
@@ -85,6 +88,7 @@ def test_a_resume_keeps_the_standby_that_imported_before_the_read(
 ):
     begun.guess(code_in(tmp_path), 1)
     standby = next(importers)
+    os.kill(standby, signal.SIGHUP)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "=lo")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft - 1, hard))
@@ -112,14 +116,16 @@ def test_a_standby_is_replaced_if_the_read_differs(begun, importers, tmp_path, w
     assert (tmp_path / "log").read_text() == "a warning of the library\n"
 
 
-@pytest.mark.parametrize("what", ["variable", "path", "directory", "code"])
+@pytest.mark.parametrize("what", ["variable", "path", "directory", "code", "outage"])
 def test_nothing_is_used_after_the_launcher_has_changed(begun, tmp_path, monkeypatch, what):
     read(begun, code_in(tmp_path))
+    stale = OSError(errno.ESTALE, os.strerror(errno.ESTALE))
     {
         "variable": lambda: monkeypatch.setenv("NVTE_FLASH_ATTN", "0"),
         "path": lambda: monkeypatch.syspath_prepend(tmp_path),
         "directory": lambda: monkeypatch.chdir(tmp_path),
         "code": snapshot.release,
+        "outage": lambda: StartWatch([], SECONDS).outlast(Mock(side_effect=[stale, None])),
     }[what]()
     assert begun.take(1) is None
 

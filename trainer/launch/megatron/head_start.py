@@ -22,6 +22,8 @@ from msgspec.structs import replace
 
 from everstep.elastic.agent.fork_server import Changes
 from everstep.elastic.agent.spawn import ForkServer, discard
+from everstep.elastic.launch.signals import outlive_terminal
+from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.run_dir import CODE_FILE
@@ -46,6 +48,7 @@ class HeadStart:
         self._variables = {"OMP_NUM_THREADS": "1", **os.environ}
         self._variables.pop(snapshot.ARCHIVE, None)
         self._folders = _import_folders()
+        self._storage_errors = StartWatch.errors_outlasted
         self._lock = threading.RLock()
         self._code: Snapshot | None = None
         self._made: tuple[Import, ...] = ()
@@ -55,6 +58,8 @@ class HeadStart:
         with os.fdopen(memfd_create("fork_server"), "wb") as output:
             log = path_of(output.fileno())
             self._server: ForkServer | None = ForkServer(preload, log, self._variables)
+        # A later server would inherit this from the launcher.
+        self._server.call(outlive_terminal)
 
     def guess(self, last: Snapshot | None, gpus: int) -> None:
         """Expect the `last` launch's code on the first `gpus` GPUs, or else a usual script."""
@@ -104,6 +109,8 @@ class HeadStart:
         return (
             changes.variables.keys() <= LATE_VARIABLES
             and self._folders == _import_folders()
+            # During an outage, a library may have taken an optional package for missing.
+            and self._storage_errors == StartWatch.errors_outlasted
             and _is_same(self._code, snapshot.current())
         )
 
