@@ -22,7 +22,7 @@ if ! python3 -c 'import importlib.util, sys; sys.exit(not importlib.util.find_sp
   export PIP_CONSTRAINT="$PWD/constraints.txt"
   python3 -m pip install torch megatron-core
 fi
-python3 deploy/add_packages.py
+PIP_BREAK_SYSTEM_PACKAGES=1 python3 deploy/add_packages.py
 
 # These tools do not stay in the image, so its version constraints do not apply to them.
 PIP_CONSTRAINT='' pip install --quiet --target "$work/tools" cyclonedx-bom==9.0.0 pybind11

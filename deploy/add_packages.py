@@ -47,7 +47,7 @@ def _name(requirement: str) -> str:
 def _pip_install(*arguments: str) -> bool:
     # An environment that uv created has no pip of its own.
     pip = [sys.executable, "-m", "pip"] if find_spec("pip") else ["pip", "--python", sys.executable]
-    variables = os.environ | {"PIP_BREAK_SYSTEM_PACKAGES": "1", "PIP_NO_CACHE_DIR": "1"}
+    variables = os.environ | {"PIP_NO_CACHE_DIR": "1"}
     command = [*pip, "install", *sys.argv[1:], *arguments]
     return subprocess.run(command, env=variables, check=False).returncode == 0
 
@@ -56,8 +56,8 @@ def main() -> None:
     """Install what is missing, or exit with an error."""
     if find_spec("tomllib") is None:
         sys.exit(
-            f"The base image has Python {sys.version.split()[0]}, but everstep needs 3.11 or "
-            "newer. Name a newer image with --build-arg BASE=IMAGE."
+            f"This is Python {sys.version.split()[0]}, but everstep needs 3.11 or "
+            "newer. In an image build, name a newer base with --build-arg BASE=IMAGE."
         )
     with tempfile.TemporaryDirectory() as folder:
         pins = Path(folder, "installed.txt")
@@ -65,7 +65,7 @@ def main() -> None:
         if not _pip_install("--constraint", str(pins), *requirements()):
             sys.exit(
                 "everstep's requirements could not be added. If pip reports a conflict above, "
-                "upgrade that package in the base image, because this build replaces none."
+                "upgrade that package yourself first, because this script replaces none."
             )
     # pip does not see a checkout on Python's path, and NVIDIA's package could hide it.
     has_megatron = find_spec("megatron") and find_spec("megatron.core")

@@ -30,7 +30,7 @@ def wheel(folder: Path, name: str, version: str, needs: str = "") -> Path:
 
 @pytest.mark.parametrize(
     ("wanted", "said"),
-    [("client>=1", "Would install client-1\n"), ("client>=2", "this build replaces none")],
+    [("client>=1", "Would install client-1\n"), ("client>=2", "this script replaces none")],
 )
 def test_packages_of_the_base_image_are_never_replaced(
     tmp_path: Path, wanted: str, said: str
