@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import re
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.launch.timeline import INTERVAL_SECONDS, Sample, Seconds, seconds_until, take_sample
+from benchmarks.lib.common import ROOT
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.run_files.lines import read_journal
 from everstep.trainer.data.token_file import write_index
@@ -25,7 +27,12 @@ from everstep.trainer.selftest.gpu_check.launchers import TINY
 from everstep.trainer.selftest.offspring import no_offspring
 
 EVERSTEP, TORCHRUN = "everstep", "torchrun"
-PHASES = ("before the read", "the read", "to the plan, with the burn-in", "the ranks' set-up")
+PHASES = (
+    "before the read",
+    "the read, and all beside it",
+    "to the plan, with the burn-in",
+    "the ranks' set-up",
+)
 SCRIPT = "pretrain_gpt.py"
 READING = "everstep.trainer.inspection.model"
 """What the command line of the process that reads the script contains."""
@@ -66,6 +73,8 @@ def prepare(inputs: Path, checkout: Path) -> None:
     with (inputs / "corpus.idx").open("wb") as index:
         write_index(index, tokens.dtype, [lengths])
 
+    for package in "elastic", "health", "ntp", "trainer":
+        compileall.compile_dir(ROOT / "src/everstep" / package, quiet=1)
     log = inputs / "imports.log"
     with chdir(inputs), command([sys.executable, "-c", "import pretrain_gpt"], log) as process:
         wait_for(process, log, lambda: "Filling the caches", LIMIT_SECONDS)

@@ -2,7 +2,7 @@
 
 A GPU node has about a hundred cores. On a small machine, the wall clock also counts the waits for
 one, so each interval instead counts with the CPU time of its busiest process, plus the time in
-which all processes slept.
+which all processes slept. That can miss a sleep beside work which more cores would end sooner.
 """
 
 from __future__ import annotations
