@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
+from math import exp
 from statistics import fmean
 
 from benchmarks.goodput import (
@@ -22,12 +23,14 @@ from benchmarks.goodput import (
     with_batch_script,
 )
 from benchmarks.lib.common import run_main
+from everstep.elastic.allocation.requeues import BAD_SECONDS
 from everstep.elastic.simulation.answers import margin
 from everstep.elastic.simulation.engine import LOSSES, Result, simulate
+from everstep.elastic.simulation.failures import Scope
 from everstep.elastic.simulation.scenario import Policy, Scenario
 
-WAYS: dict[str, dict[str, float]] = {"requeued": {}, "chained": {"requeue": 1.0}}
-"""The costs of each way to continue. Slurm starts the next job of a chain within a second."""
+CHAIN_SECONDS = 1.0
+"""The gap between two jobs of a chain, as measured on an idle Slurm."""
 LAUNCHERS = {"everstep": Policy.MEGATRON, "torchrun": Policy.TORCHRUN}
 FAILURES = 1000
 
@@ -53,7 +56,10 @@ def main() -> None:
     causes = {}
     for gpus in options.gpus:
         sized = with_batch_script(on_cluster(job, gpus, CLUSTERS["slurm"], FAILURES))
-        runs = {way: _runs(_with_costs(sized, costs), options.seeds) for way, costs in WAYS.items()}
+        runs = {
+            "requeued": _runs(sized, sized, options.seeds),
+            "chained": _runs(*_chained(sized), options.seeds),
+        }
         goodputs[sized.shape.workers] = _goodputs(runs)
         causes[sized.shape.workers] = _causes(runs["requeued"])
     _print("Four hours, no spares", goodputs)
@@ -64,8 +70,22 @@ def _with_costs(job: Scenario, costs: dict[str, float]) -> Scenario:
     return replace(job, costs={**job.costs, **costs})
 
 
-def _runs(job: Scenario, seeds: int) -> Runs:
-    return [simulate(job, job.draw(seed), LAUNCHERS.values()) for seed in range(seeds)]
+def _chained(job: Scenario) -> tuple[Scenario, Scenario]:
+    """Return everstep's job and torchrun's as chains.
+
+    everstep still requeues itself for as long as it excludes a node whose GPU has failed.
+    """
+    bad_nodes = job.failures.share(Scope.GPU) * BAD_SECONDS / job.between_failures
+    routine = exp(-bad_nodes)
+    mean_gap = routine * CHAIN_SECONDS + (1 - routine) * job.all_costs.requeue
+    return _with_costs(job, {"requeue": mean_gap}), _with_costs(job, {"requeue": CHAIN_SECONDS})
+
+
+def _runs(ours: Scenario, theirs: Scenario, seeds: int) -> Runs:
+    return [
+        simulate(ours, failures, [Policy.MEGATRON]) | simulate(theirs, failures, [Policy.TORCHRUN])
+        for failures in map(ours.draw, range(seeds))
+    ]
 
 
 def _goodputs(by_way: dict[str, Runs]) -> dict[str, str]:
