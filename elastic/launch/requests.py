@@ -14,7 +14,7 @@ from uuid import uuid4
 
 import msgspec
 
-from everstep.elastic.protocol.messages import HandedIn, StopRequested
+from everstep.elastic.protocol.messages import HandedIn, StopRequested, TimeLimitNear
 
 FOLDER, WAITS = "requests", ".waits"
 
@@ -61,9 +61,9 @@ def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
 
 
 def discard_stops(run_dir: Path) -> None:
-    """Delete what a killed `everstep stop` has left, which would otherwise end the next launch."""
+    """Delete the requests about an earlier launch's end, as that of a killed `everstep stop`."""
     for path, request in waiting(run_dir):
-        if isinstance(request, StopRequested):
+        if isinstance(request, StopRequested | TimeLimitNear):
             remove(path)
 
 

@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from everstep.elastic.allocation import slurm
-from everstep.elastic.allocation.time_limit import MIN_NOTICE_SECONDS, UNKNOWN, TimeLimit
+from everstep.elastic.allocation.slurm_stops import URGENT_FRACTION
+from everstep.elastic.allocation.time_limit import UNKNOWN, TimeLimit
 from everstep.elastic.launch.requests import hand_in
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.messages import TimeLimitNear
@@ -75,7 +76,8 @@ class SaveBeforeLimit:
 
     def _is_due(self) -> bool:
         limit = self.limit
-        exits_in_time = self.exit_seconds + MIN_NOTICE_SECONDS <= limit.used + limit.left
+        save_seconds = (1 - URGENT_FRACTION) * self.grace_seconds
+        exits_in_time = self.exit_seconds + save_seconds <= limit.used + limit.left
         # scancel moves the limit to the present.
         is_near = limit.left > 0 and limit.is_near(self.grace_seconds)
         return is_near and not exits_in_time and limit.end_time != self._saved_for
@@ -97,7 +99,7 @@ def following_step(
             return
         limit = TimeLimit(os.environ, HostClocks(""))
         limit.refresh()
-        if not limit.is_known:
+        if is_first and not limit.is_known:
             say(f"WARNING: {UNKNOWN}")
         save = SaveBeforeLimit(
             limit,

@@ -103,9 +103,12 @@ def test_chain_continues_until_the_run_is_over(slurm, name):
     script = chained(script_of_the_manual(spares=0))
     for _ in range(3):
         run.submit(script, "--hold", "--job-name=gpt", "--dependency=singleton", requeue_option)
-    other = run.submit("#!/bin/sh\n", "--job-name=other", "--dependency=afterany:3")
+    others = [
+        run.submit("#!/bin/sh\n", "--job-name=gpt", "--output=/dev/null", *options)
+        for options in (["--dependency=afterany:3"], ["--dependency=singleton", "--chdir=/"])
+    ]
     slurm("scontrol", "release", "1,2,3")
     assert [job for _, job, _ in run.starts()] == jobs.split(), run.output()
-    assert slurm.job(other)["JobState"] == "COMPLETED"
+    assert {slurm.job(other)["JobState"] for other in others} == {"COMPLETED"}
     if name == "bad node":
         assert run.starts()[1][2] == "n[0,2]"

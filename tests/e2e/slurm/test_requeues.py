@@ -159,7 +159,7 @@ def test_saved_run_resumes_on_one_node_after_losing_the_node_with_its_script_and
 @pytest.mark.chaos
 def test_next_job_of_a_chain_resumes_the_run_and_a_stop_cancels_the_rest(slurm, job):
     script = chained(script_of_the_manual(1, spares=0))
-    sbatch = "sbatch", "--parsable", "--dependency=singleton"
+    sbatch = "sbatch", "--parsable", "--job-name=gpt", "--dependency=singleton"
     first, second, third = (slurm(*sbatch, input=script, cwd=job.folder) for _ in range(3))
     wait_for_steps(job)
     slurm("scancel", "--signal=USR1", first)

@@ -4,7 +4,7 @@ import pytest
 
 from everstep.elastic.allocation import slurm
 from everstep.elastic.allocation.time_limit import TimeLimit
-from everstep.elastic.launch.requests import waiting
+from everstep.elastic.launch.requests import discard_stops, waiting
 from everstep.elastic.store.job_clock import HostClocks
 from everstep.trainer.launch.srun_step import SaveBeforeLimit, advice, exit_seconds, spans_job
 
@@ -19,8 +19,8 @@ STEP = {"SLURM_JOB_ID": "7", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_NODES": "2"}
         ("", {0: 3600, 2965: 7200}, [6570]),
         ("", {0: 3600, 3300: 7200}, [2970, 6570]),
         ("", {0: 3600, 900: 900}, []),
-        ("--exit-duration-in-mins 55", {0: 3600}, []),
-        ("--exit-duration-in-mins=59", {0: 3600}, [2970]),
+        ("--exit-duration-in-mins 50", {0: 3600}, []),
+        ("--exit-duration-in-mins=57", {0: 3600}, [2970]),
         ("--exit-duration-in-mins 0", {0: 3600}, [2970]),
     ],
 )
@@ -36,6 +36,8 @@ def test_each_limit_gets_one_save_unless_the_script_exits_first(
         asked_at += [now] * save.look()
     assert asked_at == expected
     assert [request.end_time - 630 for _, request in waiting(tmp_path)] == expected
+    discard_stops(tmp_path)
+    assert not waiting(tmp_path)
 
 
 def test_only_a_step_with_all_nodes_spans_the_job():
