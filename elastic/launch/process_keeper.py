@@ -104,6 +104,7 @@ class ProcessKeeper:
                 if await self._may_retry(REFUSED, f"it could not be started: {error}"):
                     continue
                 raise
+            await self._may_go_on.wait()
             if self._is_leaving:
                 self._is_leaving = False
                 continue
@@ -182,13 +183,11 @@ class ProcessKeeper:
         """Run the process, and return its exit code or negated signal, and its last line."""
         with os.fdopen(open_spool(self._log), "w") as log:
             process = await self._start(log.fileno())
+            telling = asyncio.create_task(self._tell_to_go_on(process))
             try:
-                if process.stdin is not None:
-                    await self._may_go_on.wait()
-                    with suppress(BrokenPipeError), process.stdin:
-                        process.stdin.write(b"\n")
                 await until_exit(process.pid)
             finally:
+                telling.cancel()
                 if process.poll() is None:
                     os.kill(process.pid, signal.SIGKILL)
                     with suppress(TimeoutError):
@@ -199,6 +198,12 @@ class ProcessKeeper:
                 name = signal.Signals(-status).name
                 log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}.\n")
             return status, last_line(path_of(log.fileno()))
+
+    async def _tell_to_go_on(self, process: subprocess.Popen[bytes]) -> None:
+        if process.stdin is not None:
+            with suppress(BrokenPipeError), process.stdin:
+                await self._may_go_on.wait()
+                process.stdin.write(b"\n")
 
     async def _start(self, spool: int) -> subprocess.Popen[bytes]:
         def spawn(output: int) -> subprocess.Popen[bytes]:

@@ -41,6 +41,9 @@ def main(preload: Sequence[str]) -> None:
         import_module(module)
     gc.freeze()
     function, removed, variables = json.loads(sys.stdin.buffer.readline())
+    if not function.startswith(f"{READING}:"):
+        # The others build models, whose tensors must be freed. This is Python's default.
+        gc.set_threshold(700)
     for name in removed:
         os.environ.pop(name, None)
     os.environ.update(variables)

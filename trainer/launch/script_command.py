@@ -43,7 +43,6 @@ from everstep.trainer.launch.own_loop.script_job import job_of, read_script
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.model.reader import discard_early
-from everstep.trainer.script.libraries import libraries_digest
 
 
 @dataclass(frozen=True)
@@ -153,9 +152,8 @@ class Launch(Command):
     def _flags(self, script: Script) -> Flags:
         if self._why_unread:
             return without_hooks(script, self._why_unread)
-        # The start needs these next, and they cost nothing while the reader imports torch.
+        # This costs nothing while the reader imports torch.
         load_ahead(has_etcd=self.is_allocated)
-        libraries_digest()
         flags = hint_for_command(
             read_flags,
             script,

@@ -11,6 +11,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -24,6 +25,8 @@ _CPU_ONLY: Final = {
     # `torch.cuda.is_available` would otherwise start CUDA, and no fork could look at the real GPU.
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
 }
+MOST_SECONDS: Final = 900.0
+"""The age limit of an early process. A spare node may wait for days, in which packages change."""
 _early: list[_Reader] = []
 
 
@@ -37,8 +40,11 @@ def start_early() -> None:
 def discard_early() -> None:
     """End the process of `start_early`, unless it has been used."""
     while _early:
-        with _early.pop().process as process:
-            process.kill()
+        process = _early.pop().process
+        process.kill()
+        # Storage that hangs can keep it alive.
+        with suppress(subprocess.TimeoutExpired):
+            process.communicate(timeout=1.0)
 
 
 def ask(
@@ -57,6 +63,7 @@ def ask(
 
 class _Reader:
     def __init__(self, wrapper: Sequence[str] = (), preload: tuple[str, ...] = ()) -> None:
+        self._started_at = time.monotonic()
         self._path = [*sys.path]
         self._environment = os.environ | _CPU_ONLY
         command = (
@@ -79,6 +86,8 @@ class _Reader:
 
     def is_current(self, variables: Mapping[str, str]) -> bool:
         """Return whether a new process would begin alike, but for what `ask` passes on."""
+        if time.monotonic() - self._started_at > MOST_SECONDS:
+            return False
         changed = (os.environ | _CPU_ONLY).items() - self._environment.items()
         with suppress(OSError):
             is_here = Path(f"/proc/{self.process.pid}/cwd").readlink() == Path.cwd()

@@ -314,6 +314,23 @@ def test_a_controller_that_starts_ahead_counts_only_once_it_may_go_on(tmp_path, 
         asyncio.run(main())
 
 
+def test_a_controller_that_is_killed_while_it_waits_for_etcd_is_restarted(tmp_path):
+    script = f"if mkdir {tmp_path}/first; then kill -9 $$; fi; touch {tmp_path}/second"
+
+    async def main():
+        spec = ProcessSpec("controller0", ("/bin/sh", "-c", script))
+        keeper = ProcessKeeper(spec, tmp_path, {}, starts_ahead=True)
+        running = asyncio.create_task(keeper.run())
+        # The keeper must collect it now, or the reaper of orphans would.
+        while keeper.is_up or not (tmp_path / "first").exists():
+            await asyncio.wait([running], timeout=0.01)
+        keeper.go_on(last_resort.LastResort(MemoryStore(), "job", spec.name))
+        await running
+
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_SECONDS))
+    assert (tmp_path / "second").exists()
+
+
 def test_a_leader_restores_an_order_to_stop_that_a_late_write_has_replaced(tmp_path):
     old, new = (Quiesce(generation, True, (), "a failure") for generation in (2, 3))
 

@@ -39,7 +39,9 @@ def test_first_read_uses_the_early_process_and_gives_it_the_code(processes, monk
     assert len(processes) == 1
 
 
-@pytest.mark.parametrize("change", ["variable", "path", "folder", "death", "wrapper", "function"])
+@pytest.mark.parametrize(
+    "change", ["variable", "path", "folder", "death", "age", "wrapper", "function"]
+)
 def test_early_process_is_replaced_after_a_change(processes, monkeypatch, tmp_path, change):
     monkeypatch.delenv("PYTEST_CURRENT_TEST")
     match change:
@@ -49,6 +51,8 @@ def test_early_process_is_replaced_after_a_change(processes, monkeypatch, tmp_pa
             monkeypatch.syspath_prepend(tmp_path)
         case "folder":
             monkeypatch.chdir(tmp_path)
+        case "age":
+            monkeypatch.setattr(reader, "MOST_SECONDS", 0)
         case "death":
             processes[0].kill()
     function = "other:read" if change == "function" else READ

@@ -4,8 +4,9 @@ Megatron writes an index file in place, and trusts it as soon as it exists. This
 its final name only when the file is complete. It also removes truncated files, so that Megatron
 rebuilds them. The files' format is that of stock Megatron.
 
-Like Megatron, it syncs nothing, since a blend has thousands of files. A node that loses power can
-thus leave a truncated file, as can any kill under torchrun.
+Like Megatron, it syncs nothing, since a blend has thousands of files. If a node loses power just
+then, a file that is short or has no header is built again. Zeros further inside a file go
+unnoticed, as under torchrun.
 """
 
 from __future__ import annotations
