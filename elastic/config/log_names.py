@@ -17,11 +17,12 @@ _LOG_NAME: Final = re.compile(
     r"""
     (tensorboard|tb|wandb|mlflow|comet|swanlab|aim|neptune|clearml|one_logger|app_tag)_(\w+_)?
         (dir|logdir|path|name|id|project|entity|workspace|experiment|group|tags|notes|version)
-    | (\w+_)?(logs?|logging|logger|profile|profiler|profiling|trace|memory_snapshot)_?
+    | ((config|torch|pytorch|nsys|memory|rl)_)?(logs?|logging|logger|profile|profiler|profiling)_?
         (output_|save_)?(dir|folder|path|file|filename|name)
+    | trace_(dir|folder) | memory_snapshot_path
     | (run|exp|experiment|job)_(name|id) | timestamp | data_cache_path | path_to_cache
     """,
-    re.VERBOSE,
+    re.VERBOSE | re.IGNORECASE,
 )
 _SHELL_OPTION: Final = re.compile(r"-[elux]*c")
 _SHELL_WORD: Final = re.compile(r"""(?:"[^"]*"|'[^']*'|[^\s;|&])+|[;|&\n]""")
@@ -37,7 +38,7 @@ class _Part(NamedTuple):
 
 def is_log_name(option: str) -> bool:
     """Return whether a flag, an override of Bridge or a parsed field only names a log."""
-    return _LOG_NAME.fullmatch(field_name(option)) is not None
+    return option == "hydra.run.dir" or _LOG_NAME.fullmatch(field_name(option)) is not None
 
 
 def log_names(arguments: Sequence[str]) -> dict[str, str]:

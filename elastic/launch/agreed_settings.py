@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import takewhile
 from operator import eq
 from typing import Any, Final
@@ -14,15 +15,23 @@ from everstep.elastic.config.log_names import without_log_names
 from everstep.elastic.run_files.redaction import REDACTED, redacted, secrets_of_config
 
 MOST_CHARACTERS: Final = 200
+_PROFILERS_AND_BINDERS: Final = ("nsys", "ncu", "numactl", "taskset")
+_VARIABLE_OR_SCRIPT: Final = re.compile(r"\w+=.*|.*\.(sh|py)")
 
 
 def agreed(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the workers' settings without what each node may choose for itself."""
     script = dict(config.get("script", {}))
     script["arguments"] = without_log_names(script.get("arguments", ()))
-    # A wrapper's options are the node's own, like its variables: a binding, or a profiler's file.
-    script["wrapper"] = list(script.get("wrapper", ())[:1])
+    script["wrapper"] = _of_wrapper(script.get("wrapper", ()))
     return {**config, "script": script}
+
+
+def _of_wrapper(words: Sequence[str]) -> list[str]:
+    if words and words[0].rpartition("/")[2] in _PROFILERS_AND_BINDERS:
+        # Its options are the node's own, but another wrapper may follow it.
+        words = [words[0], *filter(_VARIABLE_OR_SCRIPT.fullmatch, words[1:])]
+    return without_log_names(words)
 
 
 def agreed_in(payload: str) -> dict[str, Any]:

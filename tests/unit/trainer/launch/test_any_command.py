@@ -103,6 +103,14 @@ def test_a_program_is_a_script_only_if_our_python_runs_it(monkeypatch, first_lin
     assert as_python_file(program) == (script if is_ours else program)
 
 
+def test_a_python_program_is_never_given_the_frozen_loop_or_unwanted_hooks(monkeypatch):
+    install(monkeypatch, f"#!{sys.executable}")
+    launch = Launch("train", [], form=PROGRAM)
+    assert not launch.script.is_program and launch.needs_megatron()
+    resumed = ["megatron.resume_arguments=--resume"]
+    assert Launch("train", [], form=PROGRAM, overrides=resumed).script.is_program
+
+
 @pytest.mark.parametrize(
     ("source", "may"),
     [

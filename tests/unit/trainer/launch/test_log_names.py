@@ -47,6 +47,9 @@ def command(job, line, **more):
         ("--tensorboard-log-interval {0}", False),
         ("logger.log_interval={0}", False),
         ("--logits-load-dir {0}", False),
+        ("--train-trace-path {0}", False),
+        ("--data-log-path {0}", False),
+        ("hydra.run.dir={0}", True),
         ("--dialog-path {0}", False),
         ("--output_dir {0}", False),
         ("--save ck/{0}", False),
@@ -113,9 +116,19 @@ def test_a_refusal_names_what_differs_and_no_log_or_secret(job, refusal, one, ot
     assert "hunter" not in text and "tensorboard" not in text
 
 
-def test_the_options_of_a_wrapper_may_differ(job):
-    assert not join(job, "", "", wrappers=[("env", "A=1"), ("env", "A=2")])
-    assert "script.wrapper" in join(job, "", "", wrappers=[("env", "A=1"), ()])
+@pytest.mark.parametrize(
+    ("wrapper", "is_refused"),
+    [
+        ("taskset -c {}", False),
+        ("env WANDB_NAME={}", False),
+        ("env LR={}", True),
+        ("taskset 1 env LR={}", True),
+        ("bash {}.sh", True),
+    ],
+)
+def test_wrappers_may_differ_only_in_bindings_and_logs(job, wrapper, is_refused):
+    wrappers = [tuple(wrapper.format(it).split()) for it in (1, 2)]
+    assert ("script.wrapper" in join(job, "", "", wrappers=wrappers)) is is_refused
 
 
 def test_a_late_node_takes_the_jobs_facts_and_keeps_its_own_names(job):
