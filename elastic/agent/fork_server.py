@@ -50,16 +50,18 @@ class Changes:
     """What a process has not inherited, because it was started early. None removes a variable."""
 
     variables: Mapping[str, str | None]
-    open_files: tuple[int, int]
+    open_files: int
 
     @classmethod
     def of(cls, variables: Mapping[str, str | None]) -> Changes:
         """Return these `variables` with this process's limit."""
-        return cls(variables, resource.getrlimit(resource.RLIMIT_NOFILE))
+        return cls(variables, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
     def apply(self) -> None:
         """Make the changes in this process."""
-        resource.setrlimit(resource.RLIMIT_NOFILE, self.open_files)
+        # An import may have chosen limits of its own.
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(max(soft, self.open_files), hard), hard))
         for name, value in self.variables.items():
             if value is None:
                 os.environ.pop(name, None)

@@ -152,8 +152,9 @@ class ForkServer:
                 stdout=output,
                 stderr=output,
                 pass_fds=[theirs.fileno()],
-                # The terminal's Ctrl-C must not interrupt the server's imports.
-                start_new_session=True,
+                # The terminal's Ctrl-C must not interrupt the server's imports. In a session of its
+                # own, Linux would give it as much CPU as the launcher and the read together.
+                process_group=0,
             )
         except OSError:
             self.control.close()

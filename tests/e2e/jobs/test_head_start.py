@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -32,7 +31,8 @@ from tests.e2e.jobs.launcher import wait_until_gone
 
 DEVICE = DeviceId(0, 0)
 SECONDS = 60.0
-LIBRARY = b"""import os
+LIBRARY = b"""import os, resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (200, 300))
 print("a warning of the library", flush=True)
 with open(os.path.dirname(__file__) + "/imported", "w") as fifo:
     fifo.write(f"{os.getpid()}\\n")
@@ -90,11 +90,9 @@ def test_a_resume_keeps_the_standby_that_imported_before_the_read(
     standby = next(importers)
     os.kill(standby, signal.SIGHUP)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", "=lo")
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    monkeypatch.setattr(resource, "getrlimit", lambda _: (soft - 1, hard))
     read(begun, code_in(tmp_path))
     found = first_worker(begun, tmp_path / "log")
-    assert (found.standby, found.interface, found.open_files) == (standby, "=lo", soft - 1)
+    assert (found.standby, found.interface, found.open_files) == (standby, "=lo", 300)
     assert (tmp_path / "log").read_text() == "a warning of the library\n"
     assert begun.take(1) is None
 

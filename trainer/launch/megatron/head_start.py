@@ -34,8 +34,13 @@ from everstep.trainer.script import snapshot
 from everstep.trainer.script.snapshot import Import, Snapshot, Stamp
 
 PRELOAD: Final = ("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main")
-LATE_VARIABLES: Final = {snapshot.ARCHIVE, "EVERSTEP_STORE_PASSWORD", "NCCL_SOCKET_IFNAME"}
-"""The variables that the launcher sets later, and that no import reads."""
+LATE_VARIABLES: Final = {
+    snapshot.ARCHIVE,
+    "EVERSTEP_STORE_PASSWORD",
+    "NCCL_SOCKET_IFNAME",
+    "SLURM_PTY_PORT",
+}
+"""The variables that the launcher changes later, and that no import reads."""
 MOST_SECONDS: Final = 900.0
 """The longest head start. A spare node may wait for days, in which the packages may change."""
 
@@ -84,6 +89,9 @@ class HeadStart:
             server = self._server
             changes = Changes.of(changes_since(self._variables))
             if server is None or self._gpus is None or server.has_ended or not self._fits(changes):
+                names = ", ".join(sorted(changes.variables.keys() - LATE_VARIABLES)) or "none"
+                note = f"No early fork server fits this job. Changed variables: {names}.\n"
+                os.write(output, note.encode(errors="replace"))
                 self.end()
                 return None
             server.move_output(output)

@@ -22,7 +22,7 @@ TORCH: Final = (Import("torch._dynamo"), Import("torch.distributed.checkpoint"))
 """The parts of torch that Megatron needs. They take half of its time, and start no CUDA."""
 _SETBACKS: Final = "EVERSTEP_FORK_SERVER_RESTARTS"
 _setbacks: Final = int(os.environ.pop(_SETBACKS, 0))
-"""How often this server has started again. After once it imports only `TORCH`, and then nothing."""
+"""1 in a server that has started again to import only `TORCH`, and 2 if it is to import nothing."""
 _overwritten: dict[str, str | None] = {}
 """The earlier values of the variables that the imports have set."""
 
@@ -69,6 +69,9 @@ def import_for_job() -> None:
     else:
         snapshot.release()
     import_for(snapshot.current())
+    if _setbacks:
+        # An early server has lost its code, and forks its first workers before it gets that back.
+        make(TORCH)
 
 
 def import_for(code: Snapshot | None) -> None:
@@ -98,7 +101,8 @@ def make(imports: Sequence[Import]) -> None:
         _overwritten.setdefault(name, before.get(name))
     if problem:
         print(f"The ranks cannot share their imports, which {problem}.", flush=True)
-        preloading.set_variables(_overwritten | {_SETBACKS: str(_setbacks + 1)})
+        setbacks = _setbacks + 1 if TORCH[0] in imports else 2
+        preloading.set_variables(_overwritten | {_SETBACKS: str(setbacks)})
         # The process keeps its id and its socket, so the agent notices nothing.
         os.execv(sys.executable, sys.orig_argv)
 

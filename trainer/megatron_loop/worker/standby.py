@@ -75,8 +75,6 @@ class Standby:
 
     def _run_early(self, worker: Connection, *, is_forked: bool) -> NoReturn:
         setproctitle("everstep early standby")
-        faulthandler.enable()
-        faulthandler.register(PRINT_STACKS)
         if is_forked:
             self._use_code(worker)
         reader = ThreadPoolExecutor(1)
@@ -84,7 +82,9 @@ class Standby:
         coming = reader.submit(receive, worker)
         reader.shutdown(wait=False)
         is_fit = self._preload()
-        job, spec, changes = introduction.result()
+        output, job, spec, changes = introduction.result()
+        # A library may redirect the output during its import, and would then restore the old one.
+        move_output(output)
         changes.apply()
         with recording_errors(spec):
             setproctitle(f"everstep {job} {spec.member} standby")
@@ -212,10 +212,13 @@ def resume(kept: int, worker: int) -> NoReturn:
     run_and_exit(lambda: standby.run(Connection(worker), is_forked=False))
 
 
-def _receive_job(worker: Connection) -> tuple[str, WorkerSpec, Changes]:
-    move_output(receive_output(worker))
+def _receive_job(worker: Connection) -> tuple[int, str, WorkerSpec, Changes]:
+    output = receive_output(worker)
+    # The log must show where an import crashes or hangs.
+    faulthandler.enable(output)
+    faulthandler.register(PRINT_STACKS, output)
     job, spec, changes = receive(worker)
-    return job, spec, changes
+    return output, job, spec, changes
 
 
 def _imported_files() -> set[str]:
