@@ -42,6 +42,11 @@ FLAGS = f"""{TINY} --bf16 --micro-batch-size 1 --lr 1e-3 --train-iters 1000 --ex
 --save-interval 1000 --eval-iters 0 --eval-interval 1000 --tokenizer-type NullTokenizer
 --split 8,1,1 --num-workers 0 --no-gradient-accumulation-fusion"""
 
+_WARM_UP = """
+import pretrain_gpt
+from megatron.core.datasets.utils import compile_helpers
+compile_helpers()
+"""
 _NOTE_STEP = """
     import os, time
     with open(os.environ["STEP_NOTES"], "a") as notes:
@@ -58,7 +63,7 @@ class Start:
 
 
 def prepare(inputs: Path, checkout: Path) -> None:
-    """Write the script and its data set, and fill the caches of files and bytecode."""
+    """Write the script and its data set, and compile what only the very first start would."""
     # A wrapper around the script would change the imports that everstep repeats.
     source = (checkout / SCRIPT).read_text()
     signature = re.search(r"^def forward_step\(.*?:$", source, re.MULTILINE | re.DOTALL)
@@ -76,7 +81,7 @@ def prepare(inputs: Path, checkout: Path) -> None:
     for package in "elastic", "health", "ntp", "trainer":
         compileall.compile_dir(ROOT / "src/everstep" / package, quiet=1)
     log = inputs / "imports.log"
-    with chdir(inputs), command([sys.executable, "-c", "import pretrain_gpt"], log) as process:
+    with chdir(inputs), command([sys.executable, "-c", _WARM_UP], log) as process:
         wait_for(process, log, lambda: "Filling the caches", LIMIT_SECONDS)
 
 
