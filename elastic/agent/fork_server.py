@@ -41,7 +41,9 @@ from everstep.elastic.run_files.output import survive_lost_output
 
 MANAGERS_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 """The signals with which cluster managers ask a job to end, often sent to all of its processes."""
-FORK, CALL, MOVE_OUTPUT = b"\0", b"\1", b"\2"
+FORK = b"\0"
+CALL = b"\1"
+MOVE_OUTPUT = b"\2"
 """The requests. They come with a connection, a file that holds a function, and a log."""
 
 
@@ -105,9 +107,12 @@ def main(control: int, agent: int, preload: Sequence[str]) -> NoReturn:
             request, (descriptor,), *_ = received
             if request == FORK:
                 _fork(requests, descriptor, agent)
+                continue
+            if request == CALL:
+                _call(descriptor)
             else:
-                _call(descriptor) if request == CALL else move_output(descriptor)
-                requests.sendall(b"\0")
+                move_output(descriptor)
+            requests.sendall(b"\0")
         status = 0
     except SystemExit:
         pass
@@ -130,12 +135,13 @@ def _call(descriptor: int) -> None:
 
 def move_output(output: int) -> None:
     """Print to `output` from now on, and add what this process has printed to memory so far."""
-    with path_of(1).open("rb") as earlier:
-        os.dup2(output, 1)
-        os.dup2(output, 2)
-        os.close(output)
-        with suppress(OSError):
-            os.write(1, earlier.read())
+    # An import may have put a pipe there, whose read would never end.
+    earlier = path_of(1).read_bytes() if path_of(1).is_file() else b""
+    os.dup2(output, 1)
+    os.dup2(output, 2)
+    os.close(output)
+    with suppress(OSError):
+        os.write(1, earlier)
 
 
 def _fork(requests: socket.socket, descriptor: int, agent: int) -> None:

@@ -23,10 +23,14 @@ def has_library(agent: Connection) -> None:
     agent.send("library" in sys.modules)
 
 
-def _report(_standby: object, worker: Connection, *_: object, **__: object) -> None:
+def _report(_standby: object, worker: Connection, *_: object, is_fit: bool) -> None:
     interface = os.environ.get("NCCL_SOCKET_IFNAME")
     open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    worker.send(SimpleNamespace(standby=os.getpid(), interface=interface, open_files=open_files))
+    worker.send(
+        SimpleNamespace(
+            standby=os.getpid(), interface=interface, open_files=open_files, is_fit=is_fit
+        )
+    )
     signal.pause()
 
 

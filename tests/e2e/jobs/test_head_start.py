@@ -94,7 +94,15 @@ def test_a_resume_keeps_the_standby_that_imported_before_the_read(
     found = first_worker(begun, tmp_path / "log")
     assert (found.standby, found.interface, found.open_files) == (standby, "=lo", 300)
     assert (tmp_path / "log").read_text() == "a warning of the library\n"
+    assert found.is_fit
     assert begun.take(1) is None
+
+
+@pytest.mark.parametrize("line", [b"os.dup(2)", b"os.dup2(os.pipe()[1], 1)"])
+def test_an_import_that_keeps_or_redirects_the_output_is_repeated(begun, importers, tmp_path, line):
+    read(begun, code_in(tmp_path, LIBRARY + line))
+    assert not first_worker(begun, tmp_path / "log").is_fit
+    assert (tmp_path / "log").read_text() == "a warning of the library\n"
 
 
 @pytest.mark.parametrize("what", ["file", "import", "variable", "gpu"])

@@ -5,7 +5,6 @@ import sys
 from contextlib import suppress
 
 import psutil
-import pytest
 
 from tests.e2e.jobs.launcher import launch
 from tests.e2e.scripts.command import kill
@@ -46,7 +45,6 @@ def run(job, options=""):
     assert seen <= ranks
 
 
-@pytest.mark.chaos
 def test_early_ranks_start_resume_and_recover_with_stock_losses(stock, tmp_path, monkeypatch):
     expected = stock(*FLAGS, ranks=2).losses
     for name, value in (variables(2) | SECRETS | {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}).items():

@@ -15,6 +15,7 @@ import faulthandler
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from importlib import import_module
@@ -28,7 +29,7 @@ import everstep
 from everstep.elastic.agent.fork_server import Changes, move_output, receive_output
 from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
 from everstep.elastic.linux.system_calls import end_with, memfd_create
-from everstep.elastic.run_files.output import survive_lost_output
+from everstep.elastic.run_files.output import STDOUT, survive_lost_output
 from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
 from everstep.trainer.megatron_loop.base.assignment import Assignment, Gpu, WarmUp
@@ -81,9 +82,13 @@ class Standby:
         introduction = reader.submit(_receive_job, worker)
         coming = reader.submit(receive, worker)
         reader.shutdown(wait=False)
-        is_fit = self._preload()
+        early_log = os.dup(STDOUT)
+        writers = _copies_of(early_log)
+        # An import that keeps or redirects the output must do so with the real log.
+        is_fit = self._preload() and _copies_of(early_log) == writers
         output, job, spec, changes = introduction.result()
-        # A library may redirect the output during its import, and would then restore the old one.
+        os.dup2(early_log, STDOUT)
+        os.close(early_log)
         move_output(output)
         changes.apply()
         with recording_errors(spec):
@@ -219,6 +224,17 @@ def _receive_job(worker: Connection) -> tuple[int, str, WorkerSpec, Changes]:
     faulthandler.register(PRINT_STACKS, output)
     job, spec, changes = receive(worker)
     return output, job, spec, changes
+
+
+def _copies_of(descriptor: int) -> set[str]:
+    """Return all of this process's descriptors for the same file."""
+    file = os.fstat(descriptor)
+    copies = set()
+    for link in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            if os.path.samestat(link.stat(), file):
+                copies.add(link.name)
+    return copies
 
 
 def _imported_files() -> set[str]:
