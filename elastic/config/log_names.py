@@ -17,7 +17,8 @@ _LOG_NAME: Final = re.compile(
     r"""
     (tensorboard|tb|wandb|mlflow|comet|swanlab|aim|neptune|clearml|one_logger|app_tag)_(\w+_)?
         (dir|logdir|path|name|id|project|entity|workspace|experiment|group|tags|notes|version)
-    | ((config|torch|pytorch|nsys|memory|rl)_)?(logs?|logging|logger|profile|profiler|profiling)_?
+    | ((config|torch|pytorch|nsys|memory|rl|train|error|structured)_)?
+        (logs?|logging|logger|profile|profiler|profiling)_?
         (output_|save_)?(dir|folder|path|file|filename|name)
     | trace_(dir|folder) | memory_snapshot_path
     | (run|exp|experiment|job)_(name|id) | timestamp | data_cache_path | path_to_cache

@@ -14,9 +14,9 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.config.log_names import without_log_names
 from everstep.elastic.run_files.redaction import REDACTED, redacted, secrets_of_config
 
-MOST_CHARACTERS: Final = 200
+MAX_CHARACTERS: Final = 200
 _PROFILERS_AND_BINDERS: Final = ("nsys", "ncu", "numactl", "taskset")
-_VARIABLE_OR_SCRIPT: Final = re.compile(r"\w+=.*|.*\.(sh|py)")
+_NEXT_COMMAND: Final = re.compile(r"\w+=.*|.*\.(sh|py)|(.*/)?(env|bash|sh)")
 
 
 def agreed(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -28,10 +28,14 @@ def agreed(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _of_wrapper(words: Sequence[str]) -> list[str]:
-    if words and words[0].rpartition("/")[2] in _PROFILERS_AND_BINDERS:
-        # Its options are the node's own, but another wrapper may follow it.
-        words = [words[0], *filter(_VARIABLE_OR_SCRIPT.fullmatch, words[1:])]
-    return without_log_names(words)
+    """Leave out the options of profilers and binders, which are the node's own."""
+    kept = []
+    is_own_option = False
+    for word in words:
+        if not is_own_option or _NEXT_COMMAND.fullmatch(word):
+            kept.append(word)
+            is_own_option = word.rpartition("/")[2] in _PROFILERS_AND_BINDERS
+    return without_log_names(kept)
 
 
 def agreed_in(payload: str) -> dict[str, Any]:
@@ -82,9 +86,11 @@ def _of_flag(value: str | None) -> str:
 
 def _shown(value: str, other: str) -> str:
     """Shorten a long value, such as a blend, to where it begins to differ from the `other`."""
-    if max(len(value), len(other)) <= MOST_CHARACTERS:
+    if max(len(value), len(other)) <= MAX_CHARACTERS:
         return value
     common: int = sum(takewhile(bool, map(eq, value, other)))
-    start = max(0, common - MOST_CHARACTERS // 2)
-    end = start + MOST_CHARACTERS
-    return "..." * (start > 0) + value[start:end] + "..." * (end < len(value))
+    start = max(0, common - MAX_CHARACTERS // 2)
+    end = start + MAX_CHARACTERS
+    before = "..." if start else ""
+    after = "..." if end < len(value) else ""
+    return before + value[start:end] + after

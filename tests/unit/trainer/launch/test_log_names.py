@@ -123,6 +123,8 @@ def test_a_refusal_names_what_differs_and_no_log_or_secret(job, refusal, one, ot
         ("env WANDB_NAME={}", False),
         ("env LR={}", True),
         ("taskset 1 env LR={}", True),
+        ("taskset 1 bash wrap.sh --lr {}", True),
+        ("env A=1 taskset -c {}", False),
         ("bash {}.sh", True),
     ],
 )
