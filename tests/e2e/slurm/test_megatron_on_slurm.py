@@ -12,7 +12,7 @@ import pytest
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.trainer.emulator import reports
 from tests.e2e.jobs.launcher import EVERSTEP
-from tests.e2e.slurm.test_slurm import check_failed_for_good, ends, start_again
+from tests.e2e.slurm.test_slurm import check_failed_for_good, ends, start_again, with_hold
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
@@ -112,7 +112,8 @@ def test_a_bug_is_requeued_once_and_a_misspelled_flag_never(slurm, tmp_path):
 
     def submit(*flags):
         slurm.environment["ARGS"] = " ".join(words(*FLAGS, *flags))
-        number = slurm("sbatch", "--parsable", input=script_of_the_manual(1, 0), cwd=tmp_path)
+        script = with_hold(script_of_the_manual(1, 0))
+        number = slurm("sbatch", "--parsable", input=script, cwd=tmp_path)
         until((tmp_path / f"slurm-{number}.out").exists)
         return number
 

@@ -22,12 +22,17 @@ from tests.e2e.jobs.paced import PACED
 from tests.e2e.torchrun.jobs import Job, until
 
 
+def with_hold(script):
+    """Keep a requeued job pending until `start_again`, so that a test can look at it."""
+    return script.replace("in $changes", "in ${changes/now+10/now+120}")
+
+
 def submit(slurm, job, *options, without=""):
     script = slurm(EVERSTEP, "slurm", *job.words, "-o", f"{job.folder}/%j.out", *options)
     slurm("bash", "-n", input=script)
     slurm("sbatch", "--test-only", input=script)
     paced = script.replace(f"{sys.executable} -m everstep", shlex.join(PACED))
-    return slurm("sbatch", "--parsable", input=paced.replace(without, ""))
+    return slurm("sbatch", "--parsable", input=with_hold(paced.replace(without, "")))
 
 
 def ends(slurm, job, number):
