@@ -182,6 +182,7 @@ bench: kube-install $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VE
 	$(BIN)/python -m benchmarks.simulate
 	$(BIN)/python -m benchmarks.published
 	$(BIN)/python -m benchmarks.goodput
+	$(BIN)/python -m benchmarks.time_limits
 	$(BIN)/python -m benchmarks.recovery --runs $(RUNS)
 	$(call path) $(CONDA)/bin/python -m benchmarks.recovery --loop megatron --runs $(RUNS)
 	$(if $(PRETRAIN_GPT),$(call path) $(CONDA)/bin/python -m benchmarks.launch --megatron-lm $(MEGATRON_LM) --runs $(RUNS), \

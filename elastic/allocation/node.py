@@ -287,7 +287,7 @@ class _Node:
     def _admit_controller(self, keeper: ProcessKeeper, store: Store) -> None:
         work = self._work
         name = keeper.spec.name
-        keeper.go_on(LastResort(store, self._job, name))
+        keeper.let_join(LastResort(store, self._job, name))
         self._serves_metrics = bool(work.run.metrics.port)
         if work.slurm_job is not None:
             names = {node_info.node: node_info.name for node_info in work.membership.node_infos}

@@ -58,7 +58,7 @@ class ProcessKeeper:
 
     `has_left` is true if the process exited with one of its `leave_codes`. Only a controller has
     a `last_resort`. If it `starts_ahead`, it makes its imports while etcd starts, and then waits
-    for a line of input, which it gets at `go_on`.
+    for a line of input, which it gets at `let_join`.
     """
 
     def __init__(
@@ -70,9 +70,9 @@ class ProcessKeeper:
         *,
         starts_ahead: bool = False,
     ) -> None:
-        self._may_go_on = asyncio.Event()
+        self._may_join = asyncio.Event()
         if not starts_ahead:
-            self._may_go_on.set()
+            self._may_join.set()
         self._last_resort = last_resort
         self.spec = spec
         self.has_left = False
@@ -100,11 +100,11 @@ class ProcessKeeper:
             try:
                 status, last_words = await self._run_once()
             except OSError as error:
-                await self._may_go_on.wait()
+                await self._may_join.wait()
                 if await self._may_retry(REFUSED, f"it could not be started: {error}"):
                     continue
                 raise
-            await self._may_go_on.wait()
+            await self._may_join.wait()
             if self._is_leaving:
                 self._is_leaving = False
                 continue
@@ -124,10 +124,10 @@ class ProcessKeeper:
                 await self._last_resort.after_error(f"it was killed by {name}")
             await asyncio.sleep(RESTART_SECONDS)
 
-    def go_on(self, last_resort: LastResort) -> None:
+    def let_join(self, last_resort: LastResort) -> None:
         """Let a controller that was started ahead join its job."""
         self._last_resort = last_resort
-        self._may_go_on.set()
+        self._may_join.set()
 
     async def _may_retry(self, status: int, error: str) -> bool:
         """Return whether to start the process again after an error, and pause first if so."""
@@ -183,7 +183,7 @@ class ProcessKeeper:
         """Run the process, and return its exit code or negated signal, and its last line."""
         with os.fdopen(open_spool(self._log), "w") as log:
             process = await self._start(log.fileno())
-            telling = asyncio.create_task(self._tell_to_go_on(process))
+            telling = asyncio.create_task(self._tell_to_join(process))
             try:
                 await until_exit(process.pid)
             finally:
@@ -199,10 +199,10 @@ class ProcessKeeper:
                 log.write(f"{time.strftime('%H:%M:%S')} {self.spec.name} was killed by {name}.\n")
             return status, last_line(path_of(log.fileno()))
 
-    async def _tell_to_go_on(self, process: subprocess.Popen[bytes]) -> None:
+    async def _tell_to_join(self, process: subprocess.Popen[bytes]) -> None:
         if process.stdin is not None:
             with suppress(BrokenPipeError), process.stdin:
-                await self._may_go_on.wait()
+                await self._may_join.wait()
                 process.stdin.write(b"\n")
 
     async def _start(self, spool: int) -> subprocess.Popen[bytes]:
@@ -210,7 +210,7 @@ class ProcessKeeper:
             return subprocess.Popen(
                 self.spec.command,
                 env=self._environment,
-                stdin=subprocess.DEVNULL if self._may_go_on.is_set() else subprocess.PIPE,
+                stdin=subprocess.DEVNULL if self._may_join.is_set() else subprocess.PIPE,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,

@@ -368,7 +368,7 @@ def main() -> None:
             words.insert(0, "agent")
     if words and words[0] in JOB_COMMANDS:
         spool_own_output()
-    # Of the processes that torchrun or srun starts on a node, only the first one goes on.
+    # Of the processes that torchrun or srun starts on a node, only the first one continues.
     is_first = TORCHRUN not in os.environ or os.environ.get("LOCAL_RANK") == "0"
     is_first &= "--slurm" not in words or os.environ.get("SLURM_LOCALID", "0") == "0"
     if words[:1] == ["megatron"] and is_first:

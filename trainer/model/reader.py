@@ -25,7 +25,7 @@ _CPU_ONLY: Final = {
     # `torch.cuda.is_available` would otherwise start CUDA, and no fork could look at the real GPU.
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
 }
-MOST_SECONDS: Final = 900.0
+MAX_SECONDS: Final = 900.0
 """The age limit of an early process. A spare node may wait for days, in which packages change."""
 _early: list[_Reader] = []
 
@@ -86,7 +86,7 @@ class _Reader:
 
     def is_current(self, variables: Mapping[str, str]) -> bool:
         """Return whether a new process would begin alike, but for what `ask` passes on."""
-        if time.monotonic() - self._started_at > MOST_SECONDS:
+        if time.monotonic() - self._started_at > MAX_SECONDS:
             return False
         changed = (os.environ | _CPU_ONLY).items() - self._environment.items()
         with suppress(OSError):

@@ -297,7 +297,7 @@ def test_a_controller_that_is_refused_before_the_first_plan_is_not_restarted(tmp
 
 
 @pytest.mark.parametrize("waiting", ["read line", "true"])
-def test_a_controller_that_starts_ahead_counts_only_once_it_may_go_on(tmp_path, waiting):
+def test_a_controller_that_starts_ahead_counts_only_once_it_may_join(tmp_path, waiting):
     os.mkfifo(started := tmp_path / "started")
     script = f"echo > {started}; {waiting} && echo port in use; exit 2"
 
@@ -307,7 +307,7 @@ def test_a_controller_that_starts_ahead_counts_only_once_it_may_go_on(tmp_path, 
         running = asyncio.create_task(keeper.run())
         await asyncio.to_thread(started.read_text)
         assert not running.done()
-        keeper.go_on(last_resort.LastResort(MemoryStore(), "job", spec.name))
+        keeper.let_join(last_resort.LastResort(MemoryStore(), "job", spec.name))
         await asyncio.wait_for(running, TIMEOUT_SECONDS)
 
     with pytest.raises(ProcessRefused, match="port in use"):
@@ -324,7 +324,7 @@ def test_a_controller_that_is_killed_while_it_waits_for_etcd_is_restarted(tmp_pa
         # The keeper must collect it now, or the reaper of orphans would.
         while keeper.is_up or not (tmp_path / "first").exists():
             await asyncio.wait([running], timeout=0.01)
-        keeper.go_on(last_resort.LastResort(MemoryStore(), "job", spec.name))
+        keeper.let_join(last_resort.LastResort(MemoryStore(), "job", spec.name))
         await running
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT_SECONDS))

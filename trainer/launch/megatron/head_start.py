@@ -41,7 +41,7 @@ LATE_VARIABLES: Final = {
     "SLURM_PTY_PORT",
 }
 """The variables that the launcher changes later, and that no import reads."""
-MOST_SECONDS: Final = 900.0
+MAX_SECONDS: Final = 900.0
 """The longest head start. A spare node may wait for days, in which the packages may change."""
 
 
@@ -160,7 +160,7 @@ def importing_ahead(find_run_dir: Callable[[], Path | None], gpus: int) -> Itera
     def guess() -> None:
         begun.guess(last_code(find_run_dir), gpus)
 
-    expiry = threading.Timer(MOST_SECONDS, begun.end)
+    expiry = threading.Timer(MAX_SECONDS, begun.end)
     current = begun
     try:
         expiry.start()

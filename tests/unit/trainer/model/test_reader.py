@@ -52,7 +52,7 @@ def test_early_process_is_replaced_after_a_change(processes, monkeypatch, tmp_pa
         case "folder":
             monkeypatch.chdir(tmp_path)
         case "age":
-            monkeypatch.setattr(reader, "MOST_SECONDS", 0)
+            monkeypatch.setattr(reader, "MAX_SECONDS", 0)
         case "death":
             processes[0].kill()
     function = "other:read" if change == "function" else READ
