@@ -17,11 +17,11 @@ class Schedule:
 
     name: str
     seconds: float
-    kill_at: float = 180
-    lose_at: float = 240
+    kill_at: float = 160
+    lose_at: float = 220
     repair_seconds: float | None = None
     """If this is None, the node never returns, but the cluster has an idle one."""
 
 
-IDLE_REPLACEMENT = Schedule("idle-replacement", seconds=390)
-SLOW_REPAIR = Schedule("slow-repair", seconds=640, repair_seconds=300)
+IDLE_REPLACEMENT = Schedule("idle-replacement", seconds=340)
+SLOW_REPAIR = Schedule("slow-repair", seconds=600, repair_seconds=300)
