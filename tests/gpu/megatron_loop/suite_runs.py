@@ -158,4 +158,4 @@ def _prepare(checkout, environment):
     """The fork server has imported the checkout's Megatron already. A snapshot of that code would
     not be used, and would take a quarter of the time."""
     os.environ.update(environment | {NO_TRACES: "1"})
-    user_files._NEVER_THE_USERS += (checkout / "megatron",)
+    user_files._NEVER_THE_USERS += (f"{checkout}/megatron/",)

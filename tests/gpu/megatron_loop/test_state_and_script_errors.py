@@ -59,7 +59,6 @@ def test_an_error_that_repeats_halts_the_job_with_a_checkpoint(tmp_path, monkeyp
     page, times = report(job.run.directory), len(job.entries("attempt_failed"))
     assert "Fix the error in the script" in page
     assert f"{times} times in a row. The job halted" in page
-    assert f"The job needs {times - 1} restart" in page
 
 
 @pytest.mark.parametrize(

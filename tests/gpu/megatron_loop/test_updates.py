@@ -42,7 +42,7 @@ def update(folder, words=""):
 def treat_the_emulator_as_installed():
     """A patch: the emulator stands in for packages. As new code of the user's, it would give the
     ranks a new interpreter, which lacks the other patches."""
-    user_files._NEVER_THE_USERS += (Path(emulator.__file__).parent,)
+    user_files._NEVER_THE_USERS += (f"{Path(emulator.__file__).parent}/",)
 
 
 def run_with(user, folder, *flags, settings=(), patches=(), **options):
