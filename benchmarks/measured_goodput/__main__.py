@@ -47,7 +47,7 @@ RECORD = "record.json"
 
 
 def main() -> None:
-    """Do the missing runs, and print the results once there are all."""
+    """Do the missing runs, and print the results once the three launchers have theirs."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -62,9 +62,10 @@ def main() -> None:
         shutil.rmtree(folder / name, ignore_errors=True)
         record = measure(*RUNS[name], folder / name)
         (folder / name / RECORD).write_bytes(msgspec.json.encode(record))
-    if missing := _missing(folder):
+    missing = _missing(folder)
+    if missing:
         progress(f"The results still need {', '.join(missing)}.")
-    else:
+    if not any(RUNS[name][0] in POLICIES for name in missing):
         _report(folder, Console())
 
 
@@ -84,6 +85,8 @@ def _report(folder: Path, console: Console) -> None:
     step, _ = _read(folder, TORCHRUN, IDLE_REPLACEMENT).step_and_save(PEERS_SAVE_INTERVAL)
     table = Table("run", "goodput", "first start", "time limit", "killed rank", "lost node")
     for name, (launcher, schedule) in RUNS.items():
+        if name in _missing(folder):
+            continue
         losses = _read(folder, launcher, schedule).losses(step)
         goodput = 1 - sum(losses) / schedule.seconds
         table.add_row(name, f"{goodput:.1%}", *(f"{seconds:.0f} s" for seconds in losses))

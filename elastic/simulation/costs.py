@@ -26,7 +26,7 @@ RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
 # The measured inputs. docs/simulate.md#the-cost-of-a-start derives everstep's costs from them.
-RESUME_RATIO = 1.45
+RESUME_RATIO = 1.22
 """everstep's time to resume a tiny job, divided by torchrun's (`benchmarks.launch`)."""
 CONTEXT_SECONDS = 1.4
 """The time for a bare CUDA context, of which a node creates one at a time."""
