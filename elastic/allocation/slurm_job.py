@@ -291,7 +291,7 @@ class SlurmJob:
             return
         record = requeues.after_allocation(self.record(), has_progressed=False, may_do_better=True)
         if record is not None and self._store(record):
-            slurm.requeue(self._id, requeues.next_requeue(record, ()).changes)
+            slurm.requeue(self._id)
 
 
 def _is_training(stats: JobStats) -> bool:

@@ -28,7 +28,7 @@ def encoded_changes(old: Snapshot, new: Snapshot) -> bytes:
     if not paths and (old.entry, old.start) == (new.entry, new.start):
         return b""
     files = {path: new.files[path] for path in paths if path in new.files}
-    # The stamps of a large checkout would take the room that etcd has for the changes.
+    # The stamps of a large checkout would count against etcd's size limit for the changes.
     changed = replace(new.storable(), files=files, stamps={})
     changes = _Changes(changed, tuple(sorted(paths - files.keys())))
     return zlib.compress(msgspec.msgpack.encode(changes))
