@@ -9,18 +9,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
-from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.numerics.loss_curve import Reading
-from everstep.trainer.numerics.policy import remedy_for
 
 NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
 NORM_STANDS_OUT: Final = 1.5
@@ -146,56 +142,3 @@ def _source_of(reading: Reading, replicas: Sequence[ReplicaResult]) -> tuple[Mem
         *_, second, worst = sorted(replicas, key=lambda it: it.grad_norm)
         return worst.members if worst.grad_norm > NORM_STANDS_OUT * second.grad_norm else ()
     return None
-
-
-@dataclass(frozen=True)
-class Policy:
-    """The user's choices. `skipped` has the steps that the job has decided to skip so far."""
-
-    settings: RerunConfig
-    patience: int
-    skipped: Sequence[Range] = ()
-
-    def at_first_sight(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
-        """Return why the ranks must abandon a step that has run once, or None if they go on."""
-        if reading.kind is None or not self.settings.has_policy:
-            return None
-        step, is_finite = reading.point.step, reading.kind not in NOT_FINITE
-        if is_finite and reading.in_a_row > 1:
-            if self.settings.on_correct_result != "rollback":
-                return None
-            diagnosis = Diagnosis.CORRECT
-            reason = f"the spike has lasted since iteration {reading.first + 1}"
-        elif is_finite and self._skips_before(step):
-            diagnosis, reason = Diagnosis.CORRECT, "the spike goes on after a skipped iteration"
-        elif can_repeat:
-            return Verdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
-        else:
-            diagnosis, reason = Diagnosis.UNDECIDED, "there is no snapshot to repeat the step from"
-        found = Verdict(diagnosis, Remedy.HALT, (), reason)
-        found = self.applied_to(found, step, may_apply=is_finite, in_a_row=reading.in_a_row)
-        return found if found.stops_ranks else None
-
-    def applied_to(
-        self, found: Verdict, step: int, *, may_apply: bool, in_a_row: int = 1
-    ) -> Verdict:
-        """Replace a halt, with which a diagnosis ends if it blames no GPU, by the user's choice."""
-        settings = self.settings
-        if found.remedy is not Remedy.HALT or not (may_apply or settings.on_correct_result):
-            return found
-        remedy = remedy_for(
-            settings,
-            is_undecided=found.diagnosis is Diagnosis.UNDECIDED,
-            may_apply=may_apply,
-            has_lasted=in_a_row >= self.patience,
-        )
-        reason = found.reason
-        if remedy is Remedy.SKIP and (skips := self._skips_before(step)) >= settings.max_skips:
-            remedy = Remedy.CONTINUE if may_apply else Remedy.HALT
-            reason += f"; the {skips} iterations before it were skipped already (rerun.max_skips)"
-        return Verdict(
-            found.diagnosis, remedy, found.suspects if remedy is Remedy.HALT else (), reason
-        )
-
-    def _skips_before(self, step: int) -> int:
-        return next((len(part) for part in self.skipped if part.stop == step), 0)

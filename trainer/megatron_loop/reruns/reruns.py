@@ -24,12 +24,12 @@ from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits
 from everstep.trainer.megatron_loop.reruns.diagnosis import (
     NOT_FINITE,
-    Policy,
     ReplicaResult,
     Verdict,
     verdict,
     verdict_on_repeat,
 )
+from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading

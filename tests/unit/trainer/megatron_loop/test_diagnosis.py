@@ -13,11 +13,11 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load, load_settings
 from everstep.trainer.megatron_loop.metrics.loss_history import read_points
 from everstep.trainer.megatron_loop.reruns.diagnosis import (
-    Policy,
     ReplicaResult,
     Verdict,
     verdict_on_repeat,
 )
+from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.numerics.loss_curve import Point, Reading
 from everstep.trainer.numerics.spike import Bounds
 
