@@ -79,7 +79,9 @@ xid:
   89: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   92: {name: many single-bit ECC errors, severity: degraded, scope: device, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   93: {name: InfoROM wear limit, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
-  94: {name: "contained memory error, which affects only this program", severity: transient, scope: workload, nvidia: "RESTART_APP, then IGNORE"}
+  # A rank that dies in an NVLS collective causes 94 and 137 on healthy GPUs. Bad memory also shows
+  # in 63, 64 or uncorrectable_ecc.
+  94: {name: "contained memory error, which affects only this program", severity: transient, scope: workload, repeats: 0, nvidia: "RESTART_APP, then IGNORE"}
   95: {name: "uncontained memory error, which affects all programs on the GPU", severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then IGNORE"}
   96: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   97: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
@@ -115,13 +117,15 @@ xid:
   141: {name: CUDA fast path, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   142: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}
   143: {name: GPU did not initialize, severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then CONTACT_SUPPORT"}
-  144: {name: NVLink 5 SAW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  145: {name: NVLink 5 RLW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  146: {name: NVLink 5 TLW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  147: {name: NVLink 5 TREX error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  148: {name: NVLink 5 NVLPW error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  149: {name: NVLink 5 NETIR error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
-  150: {name: NVLink 5 MSE error, severity: degraded, scope: link, by_message: true, nvidia: WORKFLOW_NVLINK5_ERR}
+  # The catalog asks for a reset after nearly all fatal variants of 144 to 150. It ignores the others,
+  # or leaves them to the driver's recovery action.
+  144: {name: NVLink 5 SAW error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
+  145: {name: NVLink 5 RLW error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
+  146: {name: NVLink 5 TLW error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
+  147: {name: NVLink 5 TREX error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
+  148: {name: NVLink 5 NVLPW error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
+  149: {name: NVLink 5 NETIR error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
+  150: {name: NVLink 5 MSE error, severity: transient, scope: link, repeats: 0, by_message: true, ends: reset, nvidia: WORKFLOW_NVLINK5_ERR}
   151: {name: key rotation error, severity: degraded, scope: node, nvidia: "RESTART_VM, then CONTACT_SUPPORT"}
   152: {name: DLA SMMU error, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   153: {name: DLA timeout, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
@@ -171,7 +175,6 @@ conditions:
   nvml_silent: {name: NVML does not respond, severity: transient, scope: node, kind: host, repeats: 0}
   device_unreadable: {name: NVML cannot read the GPU, severity: degraded, scope: device, kind: xid}
   too_few_devices: {name: fewer GPUs than the configuration expects, severity: transient, scope: node, kind: host, repeats: 0}
-  nic_missing: {name: a network card disappeared, severity: fatal, scope: device, kind: nic_down, ends: reboot}
   io_error: {name: disk I/O error, severity: transient, scope: node, kind: host, repeats: 0}
   read_only: {name: a disk became read-only, severity: degraded, scope: node, kind: host}
   check_failed: {name: a check in health.extra_checks failed, severity: degraded, scope: node, kind: host}

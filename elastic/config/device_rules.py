@@ -30,6 +30,8 @@ from everstep.health.events import FaultKind, Scope, Severity
 from everstep.health.rules import Ends, ReadingRule, Rule, Rules, Section
 
 NUMBERED = (Section.XID, Section.RECOVERY_ACTION)
+RETIRED = ((Section.CONDITION, "nic_missing"),)
+"""The rules that files for earlier releases may have, but that no probe reports any more."""
 CHOICES = {
     "severity": Severity,
     "repeated": Severity,
@@ -96,7 +98,7 @@ def _problems(tree: Mapping[Any, Any], rules: Rules) -> Iterator[tuple[tuple[Any
             where = f"{name}.{code}"
             if name in NUMBERED and (not isinstance(code, int) or isinstance(code, bool)):
                 yield (name, code), f"{where}: The code must be a whole number."
-            elif name not in NUMBERED and code not in known:
+            elif name not in NUMBERED and code not in known and (name, code) not in RETIRED:
                 nearest = closest(str(code), known)
                 hint = f" Did you mean {nearest}?" if nearest else ""
                 codes = f"The codes are {', '.join(known)}."

@@ -2,7 +2,11 @@
 
 A GPU and its NIC share a PCIe switch, so a NIC serves the GPUs with which it has the longest common
 path from the PCIe root. NICs that serve no GPU are ignored. If they fail, the node is lost, which
-is detected elsewhere. A port that was never up counts as not connected.
+is detected elsewhere. A port that was never up counts as not connected, and one whose NIC has
+disappeared as down.
+
+Azure's VMs hide the switches, so there each InfiniBand port serves all GPUs. Their Ethernet
+function serves none: the host removes it during servicing, and its traffic takes another way.
 """
 
 from __future__ import annotations
@@ -13,10 +17,10 @@ from os.path import commonpath
 from pathlib import Path
 
 from everstep.health.events import DeviceId
+from everstep.health.kernel_lines import pci_address
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames
-from everstep.health.rules import Section
-from everstep.health.signals import HardwareSignal, Message, Reading
+from everstep.health.signals import HardwareSignal, Reading
 
 ERRORS = (
     "counters/symbol_error",
@@ -58,16 +62,15 @@ class NetworkCards:
         down: dict[DeviceId, list[bool]] = {}
         for port, devices in self._ports.items():
             name = _name(port)
-            if not port.exists():
-                for device in devices:
-                    yield Message(Section.CONDITION, "nic_missing", device, self.name, name, name)
-                continue
             is_up = _is_up(port)
+            for device in devices:
+                down.setdefault(device, []).append(not is_up)
+            if not port.exists():
+                continue
             counts = (_number(port / counter) for counter in FLAPS)
             flaps = next((count for count in counts if count is not None), None)
             errors = sum(_number(port / counter) or 0 for counter in (*ERRORS, *ETHERNET_ERRORS))
             for device in devices:
-                down.setdefault(device, []).append(not is_up)
                 yield Reading("nic_errors", device, errors, name)
                 if flaps is not None:
                     yield Reading("nic_flaps", device, flaps, name)
@@ -89,19 +92,32 @@ class NetworkCards:
             nic = interface / "device"
             if nic.exists() and not (nic / "infiniband").exists() and _is_up(interface):
                 ports.append(interface)
-        places = {port: _pci_path(port) for port in ports}
         # Many devices share the root of the tree and the host bridge below it.
         most_common = len(sys.resolve().parts) + 2
         serving: dict[Path, list[DeviceId]] = {port: [] for port in ports}
         for device, pci in self._known.items():
             path = (sys / "bus/pci/devices" / f"{pci}.0").resolve()
-            shared = {port: len(Path(commonpath((at, path))).parts) for port, at in places.items()}
+            shared = {port: _closeness(port, path) for port in ports}
             closest = max(shared.values(), default=0)
             if closest > most_common:
                 for port, length in shared.items():
                     if length == closest:
                         serving[port].append(device)
         return {port: tuple(devices) for port, devices in serving.items() if devices}
+
+
+def _closeness(port: Path, gpu: Path) -> int:
+    """Return the length of the path that a port shares with a GPU, or 0 if that means nothing."""
+    shared = Path(commonpath((_pci_path(port), gpu)))
+    is_bridge = pci_address(shared.name) is not None
+    return len(shared.parts) if is_bridge or _is_infiniband(port) else 0
+
+
+def _is_infiniband(port: Path) -> bool:
+    try:
+        return (port / "link_layer").read_bytes().startswith(b"InfiniBand")
+    except OSError:
+        return False
 
 
 def _pci_path(port: Path) -> Path:

@@ -359,10 +359,30 @@ def test_a_process_that_ends_long_after_an_error_failed_by_itself() -> None:
     assert health.exited(FIRST, "process", 500.0) == ()
 
 
-def test_a_fatal_message_of_a_link_takes_its_device() -> None:
+@pytest.mark.parametrize("code", range(144, 151))
+def test_nvlink_5_xid_counts_only_if_fatal_or_with_a_recovery_action(code: int) -> None:
     health = node()
-    (event,) = seen(health, xid(149, text="NETIR_LINK_EVT Fatal", is_fatal=True))
-    assert event.severity is Severity.FATAL
+    for minute in range(10):
+        seen(health, *(xid(code, device) for device in DEVICES), at=60.0 * minute)
+        assert not health.degraded | health.failed
+    reset = Message(Section.RECOVERY_ACTION, 1, SECOND, "NVML")
+    seen(health, xid(code, is_fatal=True), reset, at=540.5)
+    assert health.broken == {FIRST, SECOND}
+
+
+@pytest.mark.parametrize("neighbors", [1, 3, 7])
+@pytest.mark.parametrize("codes", [(94, 137), (137, 94), (145, 45)])
+@pytest.mark.parametrize("delay", [0.0, 8.0])
+def test_xids_of_a_dying_ranks_neighbors_never_add_up(
+    neighbors: int, codes: tuple[int, int], delay: float
+) -> None:
+    health = node()
+    switch = Message(Section.SXID, "nonfatal", None, "kernel log")
+    for at in range(0, 1800, 180):
+        for code, after in zip(codes, (0.0, delay), strict=True):
+            seen(health, switch, *(xid(code, it) for it in DEVICES[:neighbors]), at=at + after)
+        seen(health, at=at + 20.0)
+        assert not health.degraded | health.failed
 
 
 SIGNALS = st.one_of(

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.config.device_rules import load_rules
 from everstep.health.events import DeviceId
+from everstep.health.hardware import HardwareHealth
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.probes.nic import NetworkCards
-from everstep.health.rules import Section
-from everstep.health.signals import Message, Reading
+from everstep.health.signals import Reading
 
 FIRST, SECOND = DeviceId(0, 0), DeviceId(0, 1)
 
@@ -26,9 +27,11 @@ class Tree:
         (root / "sys/class/net").mkdir(parents=True)
         (root / "sys/class/infiniband").mkdir()
 
+    def _above(self, switch: str, address: str) -> str:
+        return f"pci0000:00/0000:00:{switch}.0/0000:0{switch[1]}:00.0"
+
     def _card(self, switch: str, address: str) -> Path:
-        path = self.root / f"sys/devices/pci0000:00/0000:00:{switch}.0/0000:0{switch[1]}:00.0"
-        card = path / address
+        card = self.root / "sys/devices" / self._above(switch, address) / address
         card.mkdir(parents=True, exist_ok=True)
         links = self.root / "sys/bus/pci/devices"
         links.mkdir(parents=True, exist_ok=True)
@@ -58,9 +61,16 @@ class Tree:
         return interface
 
 
+class AzureTree(Tree):
+    """A VM in which each device has a bus of its own."""
+
+    def _above(self, switch: str, address: str) -> str:
+        return f"LNXSYSTM:00/LNXSYBUS:00/ACPI0004:00/VMBUS:00/guid-{address}/pci0000:00"
+
+
 @pytest.fixture
-def tree(tmp_path: Path) -> Tree:
-    return Tree(tmp_path)
+def tree(tmp_path: Path, request: pytest.FixtureRequest) -> Tree:
+    return getattr(request, "param", Tree)(tmp_path)
 
 
 @pytest.fixture
@@ -112,13 +122,43 @@ def test_a_flap_of_an_ethernet_port_counts_once(tree: Tree, cards: NetworkCards)
     assert down(cards, "nic_flaps") == {SECOND: 1}
 
 
-def test_a_card_that_goes_is_missing(tree: Tree, cards: NetworkCards) -> None:
-    port = tree.port("mlx0", "00")
+@pytest.mark.parametrize(("seconds", "lost"), [(10, set()), (60, {FIRST})])
+def test_missing_card_counts_as_down_until_it_returns(
+    tree: Tree, cards: NetworkCards, seconds: int, lost: set[DeviceId]
+) -> None:
+    adapter = tree.port("mlx0", "00").parent.parent
+    health = HardwareHealth(0, 1, (FIRST, SECOND), load_rules())
+    failed: set[DeviceId] = set()
+    for now in range(0, 200, 5):
+        if now == 10:
+            adapter.rename(tree.root / "away")
+        if now == 10 + seconds:
+            (tree.root / "away").rename(adapter)
+        health.observe(cards.read(now), now)
+        failed |= health.failed
+    assert failed == lost
+    assert not health.failed | health.degraded
+
+
+def test_policy_with_a_rule_for_missing_cards_still_loads(tmp_path: Path) -> None:
+    policy = tmp_path / "policy.yaml"
+    policy.write_text("conditions: {nic_missing: {name: gone, severity: fatal, scope: device}}")
+    assert load_rules(str(policy)).readings == load_rules().readings
+
+
+@pytest.mark.parametrize("tree", [AzureTree], indirect=True)
+def test_on_azure_only_infiniband_ports_count(tree: Tree, cards: NetworkCards) -> None:
+    ports = [tree.port(f"mlx{number}", "00") for number in range(3)]
+    for port, layer in zip(ports, ("InfiniBand", "InfiniBand", "Ethernet"), strict=True):
+        (port / "link_layer").write_text(f"{layer}\n")
+    interface = tree.interface("eth0", "00")
     down(cards)
-    port.rename(port.with_name("gone"))
-    assert Message(
-        Section.CONDITION, "nic_missing", FIRST, "network cards", "mlx0/1", "mlx0/1"
-    ) in list(cards.read(1.0))
+    ports[2].parent.parent.rename(tree.root / "away")
+    (interface / "operstate").write_text("down\n")
+    assert down(cards, "nic_partly_down") == {FIRST: 0, SECOND: 0}
+    (ports[0] / "state").write_text("1: DOWN\n")
+    assert down(cards, "nic_partly_down") == {FIRST: 1, SECOND: 1}
+    assert down(cards) == {FIRST: 0, SECOND: 0}
 
 
 def test_cards_that_serve_no_device_are_left_alone(tree: Tree, cards: NetworkCards) -> None:
