@@ -4,6 +4,7 @@
 
 These are real training runs that ended well, so none should be rolled back. They have no gradient
 norms, and most list only every fifth iteration. Each listed value counts as one step here.
+Reruns are counted without the backoff, which depends on times that the curves do not have.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ def main() -> None:
     settings, curves = SpikeConfig(), list(long_curves(cases))
     if not curves:
         parser.error(f"{cases} has no long loss curves. Give the root of a Megatron-LM checkout.")
-    spikes = rollbacks = 0
+    spikes = rollbacks = reruns = 0
+    largest = 0.0
     for name, losses in curves:
         print(f"{name}: {len(losses):,} values", flush=True)
         curve = LossCurve(settings)
@@ -53,9 +55,13 @@ def main() -> None:
                 above = f"loss {loss:.3f} is above {reading.bounds.loss:.3f}"
                 print(f"    iteration {iteration}: {above} ({reading.in_a_row} in a row)")
             spikes += reading.in_a_row == 1
+            reruns += reading.wants_rerun
+            largest = max(largest, reading.rise.loss)
             rollbacks += reading.in_a_row == settings.patience
     values = sum(len(losses) for _, losses in curves)
     print(f"{len(curves)} curves, {values:,} values: {spikes} spikes, {rollbacks} rollbacks")
+    print(f"Reruns: {reruns} with default settings, and {spikes} with a policy")
+    print(f"The largest loss was {largest:.2f} times its recent level.")
     if rollbacks:
         raise SystemExit(1)
 

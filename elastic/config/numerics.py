@@ -44,7 +44,8 @@ class RerunConfig(Settings):
     the update. `rollback` rolls back at least rerun.rollback_steps steps, and skips the samples
     from there to the suspect step. `halt` ends the job with exit code 17.
 
-    If null, the job only reports a spike, without a rerun, and halts at a NaN.
+    If null, the job reruns only large spikes, trains on those that no GPU explains, and halts at a
+    NaN.
 
     On the frozen loop, null means `continue`."""
     on_undecided: Literal["continue", "exit"] = "continue"
@@ -69,6 +70,15 @@ class RerunConfig(Settings):
     rollbacks and transient errors from zero."""
     rollback_window_steps: int = Field(default=1000, ge=1, le=10**9)
     """Number of steps for which a rollback counts toward rerun.max_rollbacks."""
+    enabled: bool = True
+    """Rerun an iteration with a NaN or a spike from a snapshot, to find a GPU that computes
+    wrongly. If false, a spike is only reported, or rerun.on_correct_result applies at once. What
+    Megatron's own checks reject is still rerun, unless the script has `--rerun-mode disabled`."""
+
+    @property
+    def judges_losses(self) -> bool:
+        """Whether a step on Megatron's loop may be abandoned for its loss or gradient norm."""
+        return self.enabled or self.has_policy
 
     @property
     def has_policy(self) -> bool:

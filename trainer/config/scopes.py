@@ -200,6 +200,7 @@ _OTHERS: Final = {
     "checkpoint.local.*": Scope(Kind.EVERSTEP, "Megatron's loop has snapshots in host memory."),
     "checkpoint.*": Scope(Kind.EVERSTEP, "Megatron writes and reads its own checkpoints."),
     "rerun.tolerance": Scope(Kind.EVERSTEP, "Megatron has its own reruns (`--rerun-mode`)."),
+    "rerun.enabled": Scope(Kind.MEGATRON, "everstep's loop has `rerun.mode`."),
     "rerun.max_skips": Scope(Kind.MEGATRON),
     "slurm.requeue_to_grow": Scope(Kind.MEGATRON),
     "sdc.*": Scope(Kind.EVERSTEP),

@@ -1,7 +1,10 @@
 """Follows a job's loss curve, and tells when a spike begins and when it is over.
 
-This module is pure. All that a curve knows follows from its `points`, so a new process continues
-where an old one stopped by adding them again.
+This module is pure. All that a curve knows, but for its `backoff`, follows from its `points`, so a
+new process continues where an old one stopped by adding them again.
+
+A step is a spike by the detector's rule, or if it has risen to a multiple of the recent level. The
+detector gets used to high values within a few steps, whereas such a rise never enters the level.
 """
 
 from __future__ import annotations
@@ -13,12 +16,15 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.trainer.numerics.backoff import LARGE_RISE, NOT_FINITE_RISE, Backoff, Rise
 from everstep.trainer.numerics.spike import FIRST_VALUES, Bounds, SpikeDetector
 
 LONGEST_SPIKE: Final = 2000
-"""The number of steps after which a loss that has not come down counts as the new normal."""
+"""The number of steps after which a value that has not come down counts as the new normal."""
 USUAL_STEPS: Final = 9
 """The number of latest steps whose median is the usual value."""
+LEVEL_STEPS: Final = 32
+"""The number of latest steps without a large rise whose median is the level."""
 
 
 class Point(NamedTuple):
@@ -28,6 +34,14 @@ class Point(NamedTuple):
     loss: float
     grad_norm: float
 
+    @property
+    def ruins_weights(self) -> bool:
+        """Whether no job survives this update.
+
+        A NaN loss may be only a logged mean over no tokens, and clipping erases an infinite norm.
+        """
+        return math.isnan(self.grad_norm)
+
 
 class Reading(NamedTuple):
     """A step's result compared with the earlier ones. `kind` is None if it is normal."""
@@ -36,10 +50,14 @@ class Reading(NamedTuple):
     kind: AnomalyKind | None = None
     bounds: Bounds | None = None
     in_a_row: int = 0
-    """The number of consecutive spikes up to this step. `first` is the step of the first."""
+    """The number of consecutive spikes up to this step by the detector's rule, which is the one
+    that a policy follows. `first` is the step of the first."""
     first: int = 0
     is_borderline: bool = False
     """Whether a normal result is nearer to a bound than to the usual value."""
+    rise: Rise = Rise()
+    wants_rerun: bool = False
+    """Whether the result is worth a rerun even if no policy asks for one."""
 
     def __str__(self) -> str:
         step, loss, norm = self.point
@@ -58,9 +76,12 @@ class LossCurve:
         self.span = self._kept + LONGEST_SPIKE
         self.points: deque[Point] = deque()
         self.spike_since: int | None = None
-        """The first step of a spike from which the loss has not recovered. This outlasts the
-        detector's alarms, which end once its trend has caught up."""
-        self._normal_loss = math.inf
+        """The first step of a spike from which the loss or the norm has not recovered. This
+        outlasts the detector's alarms, which end once its trend has caught up."""
+        self.backoff = Backoff()
+        self._normal = Bounds(math.inf, math.inf)
+        self._loss_level = _Level()
+        self._norm_level = _Level()
         self._first = 0
 
     def add(self, step: int, loss: float, grad_norm: float) -> Reading:
@@ -68,33 +89,84 @@ class LossCurve:
         point = Point(step, loss if math.isfinite(loss) else 0.0, grad_norm)
         if not math.isfinite(grad_norm):
             return Reading(point)
+        if len(self.points) >= self.span:
+            self._accept_as_normal()
         bounds = self._detector.bounds
         reading = self._judge(point, bounds) if bounds else Reading(point)
         self._detector.observe(point.loss, grad_norm, reading.in_a_row)
+        if reading.rise.loss < LARGE_RISE:
+            self._loss_level.add(point.loss)
+        if reading.rise.grad_norm < LARGE_RISE:
+            self._norm_level.add(grad_norm)
         self.points.append(point)
-        while self.spike_since is None and len(self.points) > self._kept:
-            self.points.popleft()
+        if self.spike_since is None:
+            self._forget_old_points()
         return reading
 
     def not_finite(self, point: Point) -> Reading:
-        """Return the reading of a step whose update was applied despite a NaN or an infinity."""
+        """Judge the next step, whose update was applied despite a NaN or an infinity."""
         kind = AnomalyKind.NAN if math.isnan(point.loss + point.grad_norm) else AnomalyKind.INF
         in_a_row = self._detector.in_a_row
-        return Reading(point, kind, None, in_a_row + 1, self._first if in_a_row else point.step)
+        first = self._first if in_a_row else point.step
+        finite = self.add(*point).rise
+        rise = Rise(
+            finite.loss if math.isfinite(point.loss) else NOT_FINITE_RISE,
+            finite.grad_norm if math.isfinite(point.grad_norm) else NOT_FINITE_RISE,
+        )
+        wants_rerun = point.ruins_weights or self.backoff.wants_rerun(rise)
+        return Reading(point, kind, None, in_a_row + 1, first, rise=rise, wants_rerun=wants_rerun)
 
-    def _judge(self, point: Point, bounds: Bounds) -> Reading:
-        kind = bounds.exceeded_by(point.loss, point.grad_norm)
-        if len(self.points) >= self.span or (kind is None and point.loss <= self._normal_loss):
-            self.spike_since = None
-        elif kind is not None and self.spike_since is None:
-            self.spike_since, self._normal_loss = point.step, bounds.loss
+    def _accept_as_normal(self) -> None:
+        self.spike_since = None
+        self._forget_old_points()
+        for point in self.points:
+            self._loss_level.add(point.loss)
+            self._norm_level.add(point.grad_norm)
+
+    def _forget_old_points(self) -> None:
+        while len(self.points) > self._kept:
+            self.points.popleft()
+
+    def _judge(self, point: Point, by_rule: Bounds) -> Reading:
+        step, loss, norm = point
+        loss_level, norm_level = self._loss_level.value, self._norm_level.value
+        rise = Rise(loss / loss_level, norm / norm_level)
+        large = Bounds(LARGE_RISE * loss_level, LARGE_RISE * norm_level)
+        bounds = Bounds(min(by_rule.loss, large.loss), min(by_rule.grad_norm, large.grad_norm))
+        kind = by_rule.exceeded_by(loss, norm)
+        in_a_row = self._detector.in_a_row + 1 if kind else 0
+        if max(rise) >= LARGE_RISE:
+            kind = AnomalyKind.SPIKE if rise.loss >= LARGE_RISE else AnomalyKind.GRAD_NORM
         if kind is None:
-            return Reading(point, None, bounds, is_borderline=self._is_borderline(point, bounds))
-        if not self._detector.in_a_row:
-            self._first = point.step
-        return Reading(point, kind, bounds, self._detector.in_a_row + 1, self._first)
+            if not self._normal.exceeded_by(loss, norm):
+                self.spike_since = None
+            is_borderline = self._is_borderline(point, bounds)
+            return Reading(point, None, bounds, is_borderline=is_borderline, rise=rise)
+        if self.spike_since is None:
+            self.spike_since, self._normal = step, bounds
+        if in_a_row <= 1:
+            self._first = step
+        reading = Reading(point, kind, bounds, in_a_row, self._first, rise=rise)
+        return reading._replace(wants_rerun=self.backoff.wants_rerun(rise))
 
     def _is_borderline(self, point: Point, bounds: Bounds) -> bool:
         _, losses, norms = zip(*(self.points[i] for i in range(-USUAL_STEPS, 0)), strict=True)
         halfway = Bounds((median(losses) + bounds.loss) / 2, (median(norms) + bounds.grad_norm) / 2)
         return halfway.exceeded_by(point.loss, point.grad_norm) is not None
+
+
+class _Level:
+    """The recent level of the loss or of the gradient norm."""
+
+    def __init__(self) -> None:
+        self._values: deque[float] = deque(maxlen=LEVEL_STEPS)
+
+    def add(self, value: float) -> None:
+        # 0 stands for a value that the step did not report.
+        if value:
+            self._values.append(value)
+
+    @property
+    def value(self) -> float:
+        """The level, or infinity if factors mean nothing, as for a loss that can be negative."""
+        return median(self._values) if min(self._values, default=0.0) > 0 else math.inf

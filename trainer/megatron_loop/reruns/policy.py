@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
@@ -11,6 +12,8 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, Verdict
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.policy import remedy_for
+
+_REPEAT: Final = Verdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
 
 
 @dataclass(frozen=True)
@@ -21,20 +24,47 @@ class Policy:
     patience: int
     skipped: Sequence[Range] = ()
 
+    def covers(self, reading: Reading) -> bool:
+        """Return whether the user has chosen what happens to such a step if the data is the cause.
+
+        Any other step is trained on, as under torchrun. Its rerun only looks for a faulty GPU.
+        """
+        if not self.settings.has_policy:
+            return False
+        if reading.kind in NOT_FINITE or reading.in_a_row == 1:
+            return True
+        return reading.in_a_row > 1 and self.settings.on_correct_result == "rollback"
+
     def at_first_sight(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
         """Return why the ranks must abandon a step that has run once, or None if they go on."""
-        if reading.kind is None or not self.settings.has_policy:
+        if reading.kind is None:
             return None
+        can_repeat = can_repeat and self.settings.enabled
+        if self.covers(reading) and (chosen := self._as_chosen(reading, can_repeat=can_repeat)):
+            return chosen
+        return _REPEAT if can_repeat and reading.wants_rerun else None
+
+    def after_rerun(self, found: Verdict, reading: Reading) -> Verdict:
+        """Like `applied_to`, for a repeated step that has passed Megatron's own checks."""
+        if self.covers(reading):
+            may_apply = reading.kind not in NOT_FINITE
+            step = reading.point.step
+            return self.applied_to(found, step, may_apply=may_apply, in_a_row=reading.in_a_row)
+        if found.remedy is not Remedy.HALT or (reading.kind and reading.point.ruins_weights):
+            return found
+        return found._replace(remedy=Remedy.CONTINUE, suspects=())
+
+    def _as_chosen(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
         step, is_finite = reading.point.step, reading.kind not in NOT_FINITE
         if is_finite and reading.in_a_row > 1:
-            if self.settings.on_correct_result != "rollback":
-                return None
             diagnosis = Diagnosis.CORRECT
             reason = f"the spike has lasted since iteration {reading.first + 1}"
         elif is_finite and self._skips_before(step):
             diagnosis, reason = Diagnosis.CORRECT, "the spike goes on after a skipped iteration"
         elif can_repeat:
-            return Verdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
+            return _REPEAT
+        elif not self.settings.enabled:
+            diagnosis, reason = Diagnosis.UNDECIDED, "reruns are off (rerun.enabled)"
         else:
             diagnosis, reason = Diagnosis.UNDECIDED, "there is no snapshot to repeat the step from"
         found = Verdict(diagnosis, Remedy.HALT, (), reason)
