@@ -6,6 +6,9 @@ docs/numerics.md explains them. summary.json and the journal use the values of t
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import NamedTuple
+
+from everstep.health.events import DeviceId
 
 
 class AnomalyKind(StrEnum):
@@ -56,3 +59,15 @@ class Remedy(StrEnum):
     """Copy the correct state from other replicas."""
     HALT = "halt"
     """End the job."""
+
+
+class WrongRun(NamedTuple):
+    """What the ranks on Megatron's loop saw in a run of a step that had a NaN or a spike."""
+
+    sources: tuple[DeviceId, ...] | None = None
+    """The GPUs of which one may have caused it. Empty if it takes several, and None if unknown."""
+    loss: float = 0.0
+    grad_norm: float = 0.0
+    """These two are 0 unless they are known and finite."""
+    is_rejected: bool = True
+    """Whether a check of Megatron's found it, rather than the loss curve."""

@@ -25,11 +25,12 @@ from msgspec.structs import astuple
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.node_local import CheckpointSource
-from everstep.elastic.protocol.anomalies import AnomalyKind
+from everstep.elastic.protocol.anomalies import AnomalyKind, WrongRun
 from everstep.elastic.protocol.kept_gradients import KeptGradients, LocalBatch
 from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.elastic.protocol.updates import Update
+from everstep.health.events import DeviceId
 from everstep.ntp.layout.expert_parallel import EpGroups, ExpertMap, together
 from everstep.ntp.layout.geometry import AxisShards, ParallelLayout, ReplicaLayout, SlotRef
 from everstep.ntp.layout.groups import Coordinate, GroupSpec, groups_of
@@ -66,7 +67,8 @@ class PendingRerun:
 
     No other replica could rerun it. `suspects` are the workers that computed it. `has_moved` means
     that other workers have replaced them, so a rerun can show whether the suspects were at fault.
-    `has_resumed` means that this step already ended the job once, before a restart.
+    `has_resumed` means that this step already ended the job once, before a restart. The later
+    fields are for Megatron's loop, on which the same GPUs rerun a step that has no suspects.
     """
 
     step: int
@@ -74,6 +76,30 @@ class PendingRerun:
     suspects: tuple[Member, ...]
     has_moved: bool
     has_resumed: bool = False
+    untested: tuple[DeviceId, ...] = ()
+    """The suspected GPUs that the job cannot spare together with the `suspects`."""
+    since: float = 0.0
+    """The time of the step's first anomaly."""
+    failures: int = 1
+    """The number of plans in which the step has gone wrong."""
+    seen: WrongRun = WrongRun()  # noqa: RUF009
+    """The run with which this one is compared."""
+    layout: int = 0
+    """A checksum of how that run divided its batch, on which the random numbers depend."""
+    has_same_layout: bool = True
+    has_same_weights: bool = True
+    """False if earlier steps had to be repeated, which nondeterministic kernels do differently."""
+    is_counted: bool = False
+    """Whether that run already counts as a transient error."""
+    is_relapse: bool = False
+    """Whether an earlier step passed without the suspects, and they failed again on returning."""
+    is_settled: bool = False
+    """Whether other GPUs have confirmed the result, so that this run is the one to keep."""
+
+    @property
+    def tests_gpus(self) -> bool:
+        """Whether the step was to run without some GPUs, whose workers may have ended since."""
+        return bool(self.suspects) or self.has_moved
 
 
 @dataclass(frozen=True, slots=True)

@@ -157,6 +157,9 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The features that are banned for bugs, as `ScriptRaised` names them, with the reasons."""
     reads_other_copies: bool = False
     """Whether a rank prefers the copy of a shard that it would normally try last."""
+    watch_until: float = 0.0
+    """The time until which every step gets a snapshot and local gradient norms, so that the next
+    transient error can be proved and traced."""
 
     def schedule_for(self, change: int) -> tuple[int, Recomputed]:
         """Return the group and the recomputation for a step of `change` more microbatches."""
@@ -174,7 +177,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         values, known = astuple(self), self.__struct_fields__.index("check")
         # Both copies have the same bytes, so older workers may ignore which one to read.
         ignored = self.__struct_fields__.index("reads_other_copies")
-        values = values[:ignored] + values[ignored + 1 :]
+        values = values[:ignored] + values[ignored + 1 :] * any(values[ignored + 1 :])
         if self.check is not None:
             values = *values[:known], self.check.digested, *values[known + 1 :]
         return values if any(values[known:]) else values[:known]
