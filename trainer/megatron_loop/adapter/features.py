@@ -39,6 +39,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.feature import (
     REDUCED_TP,
 )
 from everstep.trainer.megatron_loop.adapter.reruns.feature import RERUNS
+from everstep.trainer.megatron_loop.adapter.reruns.local_norms import LOCAL_NORMS
 from everstep.trainer.megatron_loop.adapter.reruns.passes import CHECKSUMS
 from everstep.trainer.megatron_loop.adapter.snapshots.feature import SNAPSHOTS
 from everstep.trainer.megatron_loop.adapter.steps import feature as steps
@@ -92,6 +93,7 @@ def in_order() -> tuple[Feature, ...]:
         SNAPSHOTS,
         FSDP_SNAPSHOTS,
         RERUNS,
+        LOCAL_NORMS,
         CHECKSUMS,
         # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
         steps.FAULT_INJECTION,

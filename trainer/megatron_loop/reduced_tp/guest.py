@@ -105,6 +105,9 @@ class GuestRank:
             if self.has_computed:
                 self._soundness.vouch_as_guest()
             order = self._rendezvous.next_order()
+            while order.asks_about is not None:
+                self._reruns.publish_results(order.asks_about)
+                order = self._rendezvous.next_order()
             for done in order.committed:
                 self._report(done)
             if order.progress is None:
@@ -139,7 +142,7 @@ class GuestRank:
         sums.clear()
         loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
         passes = partial(self._loop.compute, loss_scale, added_tokens, sums.keep_counts)
-        reports = self._reruns.checked(passes, has_computed=self.has_computed)
+        reports = self._reruns.checked(passes, self._model, has_computed=self.has_computed)
         self._padded.check_gradients()
         if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
             raise GuestUnfit(why)

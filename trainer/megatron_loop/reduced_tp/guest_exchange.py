@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence
+from typing import Any
 
 from torch import Tensor
 
@@ -35,6 +36,7 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import (
     Order,
 )
 from everstep.trainer.megatron_loop.votes.soundness import Soundness
+from everstep.trainer.numerics.rank_result import RankResult
 
 
 class GuestCheck:
@@ -64,8 +66,8 @@ class GuestCheck:
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
         """Do nothing. Subclasses use this hook, which runs after finished steps are reported."""
 
-    def rerun_results(self) -> list[tuple[float, float]]:
-        """Return each guest's own loss and gradient norm, after the step that the plan reruns."""
+    def rerun_results(self, step: int = -1) -> list[Any]:
+        """Return what each rank of the guests has computed in `step`. All ranks must call this."""
         return []
 
     def dismiss(self, *, pauses: bool) -> None:
@@ -130,6 +132,7 @@ class GuestExchange(GuestCheck):
         self._committed: list[StepDone] = []
         self._constants: script.Constants | None = None
         self._is_receiving = False
+        self._are_dismissed = False
         hooks.attach(StepsWithGuests(self, replicas))
         if self._gives_orders:
             hooks.attach(Vocabulary(rendezvous.publish_vocabulary))
@@ -214,12 +217,20 @@ class GuestExchange(GuestCheck):
         """
         self._committed += steps if self._gives_orders else ()
 
-    def rerun_results(self) -> list[tuple[float, float]]:
-        """Wait for the results that the guests have published before their gradients."""
+    def rerun_results(self, step: int = -1) -> list[Any]:
+        """Ask the guests, which are waiting for their next order unless the job has ended."""
+        assignment = self._assignment
+        if step < 0:
+            return [(0.0, 0.0)] * len(assignment.plan.guests)
+        if self._are_dismissed:
+            return [RankResult()] * (len(assignment.plan.placement) - assignment.world_size)
+        if self._gives_orders:
+            self._rendezvous.publish(Order(None, asks_about=step))
         return self._rendezvous.results()
 
     def dismiss(self, *, pauses: bool) -> None:
         """Tell the reduced-TP guest replicas to stop, and wait for their acknowledgments."""
+        self._are_dismissed = True
         if self._gives_orders:
             self._rendezvous.publish(Order(None, tuple(self._committed), pauses))
             self._rendezvous.await_acknowledgments()

@@ -2,7 +2,7 @@
 
 Rank 0 publishes an instruction (an *order*) for each step. Guests wait for the order on the CPU,
 however long an evaluation or a save takes. Once training has begun, a full-TP rank waits for the
-store only in a rerun.
+store only after a suspect step.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_tables import (
     await_tables,
     publish_table,
 )
+from everstep.trainer.numerics.rank_result import RankResult
 
 WEIGHTS, FROZEN, BUFFERS, GRADIENTS, SUMS = "weights", "frozen", "buffers", "gradients", "sums"
 TO_GUESTS: Final = (FROZEN, WEIGHTS, BUFFERS)
@@ -47,6 +48,8 @@ class Order(msgspec.Struct, frozen=True):
     """The steps that were reported as committed since the previous instruction."""
     pauses: bool = False
     """Whether the ranks stop to wait for a new plan from the controller."""
+    asks_about: int | None = None
+    """A suspect step. The guests only publish their results of it, and await the next order."""
 
 
 class Routes(NamedTuple):
@@ -70,6 +73,7 @@ class GuestRendezvous:
     def __init__(self, store: SignedStore, assignment: Assignment) -> None:
         self._store, self._assignment = store, assignment
         self._orders = 0
+        self._questions = 0
         self.spans_stages = bool(assignment.plan.shorter_replicas)
         """Whether one link joins all pipeline stages, because a guest has its layers in others."""
 
@@ -96,18 +100,22 @@ class GuestRendezvous:
         self._orders += 1
         return msgspec.msgpack.decode(self._store.get(f"order {self._orders - 1}"), type=Order)
 
-    def publish_result(self, result: tuple[float, float]) -> None:
-        """Publish a guest's own loss and gradient norm in the step that the plan reruns."""
+    def publish_results(self, results: list[RankResult]) -> None:
+        """Answer an order that asks about a step, with the result of each rank of this guest."""
         plan, place = self._assignment.plan, self._assignment.place
+        self._questions += 1
         if plan.rank_in_world(place) == 0:
-            self._store.set(f"result of {place.replica}", msgspec.msgpack.encode(result))
+            key = f"results {self._questions} of {place.replica}"
+            self._store.set(key, msgspec.msgpack.encode(results))
 
-    def results(self) -> list[tuple[float, float]]:
-        """Wait until each guest has called `publish_result`, and return the results."""
-        keys = (f"result of {guest.replicas[0]}" for guest in self._assignment.plan.guests)
-        return [
-            *map(msgspec.msgpack.Decoder(tuple[float, float]).decode, map(self._store.get, keys))
-        ]
+    def results(self) -> list[RankResult]:
+        """Wait until each guest has called `publish_results`, and return those of all ranks."""
+        self._questions += 1
+        results = []
+        for guest in self._assignment.plan.guests:
+            answer = self._store.get(f"results {self._questions} of {guest.replicas[0]}")
+            results += msgspec.msgpack.decode(answer, type=list[RankResult])
+        return results
 
     def acknowledge_stop(self) -> None:
         """Tell rank 0 that this rank of a reduced-TP replica has finished using the TCPStore."""

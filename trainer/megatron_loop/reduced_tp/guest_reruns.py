@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NoReturn
 
+from torch import nn
+
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.worker.link import AgentLink
@@ -39,16 +41,23 @@ class GuestReruns:
         self._rendezvous, self._culprits = rendezvous, Culprits(assignment, watch, votes)
         rerun = assignment.plan.pending_rerun
         self._repeated = rerun.step if rerun else -1
-        self._local, self._began = LocalResults(self._repeated), 0.0
+        # A guest does not know when the full replicas need its norms, and they cost it little.
+        self._local = LocalResults(is_measured=lambda _: True)
+        self._began = 0.0
 
-    def checked(self, passes: Callable[[], Reports], *, has_computed: bool) -> Reports:
+    def checked(
+        self, passes: Callable[[], Reports], model: list[nn.Module], *, has_computed: bool
+    ) -> Reports:
         """Run a step's `passes`. If Megatron rejects a result, this never returns."""
         step, local, self._began = self._watch.step, self._local, self._assignment.spec.clock.now()
         # The plan may begin before the failed step, and a faulty GPU then fails earlier.
         if is_repeated := step <= self._repeated:
             self._culprits.recorder.start()
-        with local.watching_checks(step):
+        with local.watching(step):
             reports: Reports = local.run_passes(passes)
+        if local.error and not _has_finite_weights(model):
+            # The previous update has spoiled them, as the full replicas are about to learn.
+            local.error = None
         if is_repeated:
             self._culprits.recorder.stop()
             self._judge_repetition()
@@ -57,9 +66,11 @@ class GuestReruns:
         elif local.error:
             # This layout has never worked, so it is likelier at fault than a GPU.
             raise local.error
-        if step == self._repeated:
-            self._rendezvous.publish_result(local.of_groups(0, 1)[0])
         return reports
+
+    def publish_results(self, step: int) -> None:
+        """Tell the full replicas what this guest has computed. All its ranks must call this."""
+        self._rendezvous.publish_results(self._local.of_ranks(step))
 
     def _judge_repetition(self) -> None:
         own = [str(self._assignment.spec.member)] if self._local.error else []
@@ -86,3 +97,7 @@ class GuestReruns:
             )
         )
         self._watch.await_end()
+
+
+def _has_finite_weights(model: list[nn.Module]) -> bool:
+    return all(weight.isfinite().all() for chunk in model for weight in chunk.parameters())

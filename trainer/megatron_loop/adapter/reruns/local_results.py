@@ -1,83 +1,207 @@
-"""A rank's own loss and gradient norm, before they are reduced with the other replicas'."""
+"""A rank's own loss and gradient norm, before they are reduced with the other replicas'.
+
+An intermittent fault does not repeat, so they must come from the step's first run. A healthy step
+only keeps references to the scalars that it computes anyway: the losses that the script reports,
+and the norms that Megatron checks. They stay unread unless the step turns out to be suspect.
+"""
 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
 
 import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from everstep.trainer.megatron_loop.adapter import library
-from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
+from everstep.trainer.megatron_loop.adapter.reruns.local_norms import LocalNorms
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+from everstep.trainer.numerics.rank_result import RankResult
+
+STEPS_KEPT: Final = 2
+"""The ranks learn of a spike at the end of the next step."""
+MOST_BYTES: Final = 512
+"""CUDA's smallest allocation. A loss with a larger storage is a view, perhaps of an activation."""
+
+Loss = list[Tensor | float]
+"""A microbatch's mean loss, or its sum and its number of tokens, in one tensor or in two values."""
+
+
+@dataclass(slots=True)
+class _Run:
+    """The latest run of a step's passes, with its values still on the GPU."""
+
+    step: int
+    losses: list[Loss] = field(default_factory=list)
+    checked_norms: list[Tensor] = field(default_factory=list)
+    measured_norms: list[Tensor] | None = None
+
+    def on_host(self) -> RankResult:
+        losses = [[number for part in loss for number in _numbers(part)] for loss in self.losses]
+        norms = self.measured_norms or self.checked_norms
+        # A rank with only frozen parameters has no bucket to measure.
+        has_norm = bool(norms) or self.measured_norms is not None
+        return RankResult(
+            sum(loss[0] for loss in losses),
+            sum(loss[1] if len(loss) == 2 else 1.0 for loss in losses),
+            math.hypot(*(norm.item() for norm in norms)) if has_norm else None,
+        )
 
 
 class LocalResults:
-    """The hook that records them in the `repeated` step, for a job with a policy and for guests.
+    """The hook that keeps them. A step that `is_measured` may launch kernels to complete them.
 
-    With `--rerun-mode disabled`, it also keeps a NaN from raising an error on a single rank. The
-    NaN then reaches the step's loss or gradient norm, where the policy applies.
+    With `--rerun-mode disabled`, it also keeps a NaN from raising an error on a single rank,
+    provided that the NaN reaches the step's loss or gradient norm, where all ranks see it.
     """
 
-    def __init__(self, repeated: int | None) -> None:
-        self._repeated = repeated
-        self._losses: list[Any] = []
-        self._norms: list[Any] = []
-        self._records = False
+    def __init__(self, is_measured: Callable[[int], bool] | int | None) -> None:
+        self._is_measured = is_measured if callable(is_measured) else lambda it: it == is_measured
+        self._norms = LocalNorms()
+        self._runs = deque[_Run](maxlen=STEPS_KEPT)
         self.error: RuntimeError | None = None
-        """The first error that Megatron would have raised for a NaN."""
+        """The first error that Megatron would have raised for a NaN in the latest step."""
 
     def train_step(self, call: Call) -> Any:
-        from megatron.core.rerun_state_machine import RerunMode, get_rerun_state_machine
-
-        step = library.current().iteration(call)
-        if step != self._repeated and get_rerun_state_machine().get_mode() != RerunMode.DISABLED:
-            return call()
-        if step == self._repeated and (passes := call.arguments.get("forward_backward_func")):
-            call.arguments["forward_backward_func"] = wrap(passes, self.run_passes)
-        with self.watching_checks(step):
-            return call()
+        if passes := call.arguments.get("forward_backward_func"):
+            call.arguments["forward_backward_func"] = partial(self.run_passes, passes)
+        with self.watching(library.current().iteration(call)):
+            result = call()
+        if self.error and not _shows_nan(result):
+            raise self.error
+        return result
 
     @contextmanager
-    def watching_checks(self, step: int) -> Iterator[None]:
+    def watching(self, step: int) -> Iterator[None]:
         """Intercept Megatron's checks in the `with` block. A guest has no `train_step` for that."""
-        from megatron.core.rerun_state_machine import get_rerun_state_machine
+        from megatron.core import rerun_state_machine as megatron
 
-        machine, self._records = get_rerun_state_machine(), step == self._repeated
-        # This is no lasting hook, because older versions tell their checks apart by the caller.
-        around(machine, "validate_result", self._validate)
+        self._runs.append(_Run(step))
+        self.error = None
+        machine = megatron.get_rerun_state_machine()
+        # Older versions tell their checks apart by the calling line, which a wrapper would hide.
+        goes_by_line = hasattr(getattr(megatron, "Caller", None), "lineno")
+        if goes_by_line and machine.get_mode() != megatron.RerunMode.DISABLED:
+            yield
+            return
+        scripts_own = vars(machine).get("validate_result")
+        machine.validate_result = partial(self._validate, machine.validate_result)
         try:
             yield
         finally:
             del machine.validate_result
+            if scripts_own is not None:
+                machine.validate_result = scripts_own
+
+    def run_passes(self, passes: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
+        """Call Megatron's schedule, and keep what it computes."""
+        # Megatron's rerun in place replaces the first run, whose gradients it discards.
+        run = self._runs[-1] = _Run(self._runs[-1].step)
+        if self._is_measured(run.step):
+            run.measured_norms = []
+            with self._norms.added_to(run.measured_norms):
+                reports = passes(*given, **named)
+            run.losses = [[*map(_copy_of, loss)] for loss in _losses_in(reports)]
+        else:
+            reports = passes(*given, **named)
+            run.losses = _losses_in(reports)
+        earlier = self._runs[0]
+        if earlier is not run and _overwrites(_losses_in(reports, most=1), earlier.losses):
+            earlier.losses = []
+        return reports
+
+    def own(self, step: int) -> RankResult:
+        """Wait for the GPU, and return what is known of this rank's result of `step`."""
+        # With overlapped communication, a norm may come from another stream.
+        torch.cuda.synchronize()
+        return next((it.on_host() for it in reversed(self._runs) if it.step == step), RankResult())
+
+    def of_ranks(self, step: int) -> list[RankResult]:
+        """Return the result of each rank in this world. All of them must call this."""
+        own = self.own(step)
+        row = own.loss_sum, own.terms, own.grad_norm or 0.0, own.grad_norm is not None
+        rows = torch.zeros(dist.get_world_size(), len(row), dtype=torch.float64, device="cpu")
+        rows[dist.get_rank()] = rows.new_tensor(row)
+        rows = rows.cuda()
+        dist.all_reduce(rows)
+        return [
+            RankResult(loss_sum, terms, norm if has_norm else None)
+            for loss_sum, terms, norm, has_norm in rows.tolist()
+        ]
 
     def of_groups(self, own: int, groups: int) -> list[tuple[float, float]]:
         """Return the loss and gradient norm of each group of ranks. All ranks must call this."""
         rows = torch.zeros(groups, 3, dtype=torch.float64, device="cpu")
-        for loss in self._losses:
-            # A microbatch has either a mean, or a sum and a number of tokens.
-            parts = loss if isinstance(loss, tuple | list) else torch.as_tensor(loss).flatten()
-            rows[own, 0] += float(parts[0])
-            rows[own, 1] += float(parts[1]) if len(parts) == 2 else 1.0
-        rows[own, 2] = sum(float(norm) ** 2 for norm in self._norms)
-        torch.distributed.all_reduce(rows := rows.cuda())
+        total, count, norm = self.own(self._runs[-1].step)
+        rows[own] = rows.new_tensor([total, count, (norm or 0.0) ** 2])
+        dist.all_reduce(rows := rows.cuda())
         return [(total / (count or 1), math.sqrt(square)) for total, count, square in rows.tolist()]
 
-    def run_passes(self, passes: Callable[[], Any]) -> Any:
-        """Call Megatron's schedule, and keep the losses that it returns."""
-        reports = passes()
-        self._losses = [next(iter(it.values())) for it in reports if isinstance(it, dict) and it]
-        return reports
-
-    def _validate(self, call: Call) -> None:
-        result = call.arguments["result"]
-        is_number = isinstance(result, torch.Tensor) and result.numel() == 1
-        if self._records and is_number and "grad norm" in call.arguments.get("message", ""):
-            self._norms.append(result)
+    def _validate(self, validate: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
+        result = given[0] if given else named.get("result")
+        if not isinstance(result, Tensor) or result.numel() != 1:
+            return validate(*given, **named)
+        norms = self._runs[-1].checked_norms
+        is_norm = "local grad norm" in str(named.get("message")) and not result.requires_grad
+        # Megatron checks each norm twice in a row, for NaN and for Inf.
+        if is_norm and not (norms and norms[-1] is result):
+            norms.append(result)
         try:
-            call()
+            return validate(*given, **named)
         except RuntimeError as error:
-            if not is_number or result.isfinite():
+            if result.isfinite():
                 raise
             self.error = self.error or error.with_traceback(None)
+            return None
+
+
+def _losses_in(reports: Any, most: int | None = None) -> list[Loss]:
+    """Return the first value that each microbatch reports, or nothing if its form is unknown."""
+    losses = []
+    for report in reports[:most] if isinstance(reports, list) else ():
+        if not (isinstance(report, dict) and report):
+            continue
+        value = next(iter(report.values()))
+        parts = value if isinstance(value, tuple | list) else (value,)
+        if not 1 <= sum(map(_size_of, parts)) <= 2:
+            return []
+        losses.append([it.detach() if getattr(it, "requires_grad", False) else it for it in parts])
+    return losses
+
+
+def _size_of(part: object) -> float:
+    """Return how many numbers `part` has, or infinity if it is not safe to keep and read."""
+    if type(part) is Tensor and part.untyped_storage().nbytes() <= MOST_BYTES:
+        return part.numel()
+    return 1 if isinstance(part, int | float) else math.inf
+
+
+def _overwrites(new: list[Loss], old: list[Loss]) -> bool:
+    """Return whether two steps report the same tensor, as those of a full-iteration graph do."""
+    firsts = [losses[0][0] for losses in (new, old) if losses]
+    addresses = [it.data_ptr() for it in firsts if isinstance(it, Tensor)]
+    return len(addresses) == 2 and addresses[0] == addresses[1]
+
+
+def _copy_of(part: Tensor | float) -> Tensor | float:
+    return part.clone() if isinstance(part, Tensor) else part
+
+
+def _numbers(part: Tensor | float) -> list[float]:
+    return part.flatten().tolist() if isinstance(part, Tensor) else [part]
+
+
+def _shows_nan(result: Any) -> bool:
+    """Return whether `train_step` has made an update with a loss or norm that is not finite."""
+    match result:
+        case (losses, 0, *others):
+            values = (it for it in tree_leaves([losses, others]) if isinstance(it, Tensor | float))
+            return not all(math.isfinite(number) for it in values for number in _numbers(it))
+    return False

@@ -1,0 +1,90 @@
+"""Computes the norms of a rank's own gradients, in steps for which a kernel per bucket is worth it.
+
+This happens where Megatron would check a bucket, because only there are its gradients complete and
+not yet reduced. Unlike that check, it never waits for the GPU.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import copy
+from typing import Any, Final
+from unittest.mock import patch
+
+import torch
+from torch import Tensor
+
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.hooks import Feature
+from everstep.trainer.megatron_loop.adapter.wrapping import Call
+
+
+class LocalNorms:
+    """The hook that computes them. It enters Megatron only once a step is measured."""
+
+    def __init__(self) -> None:
+        self._is_attached = False
+        self._norms: list[Tensor] | None = None
+        self._captured: list[Tensor] = []
+        """The norms that a full-iteration CUDA graph computes whenever it is replayed."""
+
+    @contextmanager
+    def added_to(self, norms: list[Tensor]) -> Iterator[None]:
+        """Append the norm of each bucket that the `with` block reduces."""
+        if not self._is_attached:
+            hooks.attach(self)
+            self._is_attached = True
+        self._norms = norms
+        try:
+            yield
+        finally:
+            self._norms = None
+        if self._captured and not norms:
+            norms.extend(torch.stack(self._captured))
+
+    def start_grad_sync(self, call: Call) -> Any:
+        if self._norms is None:
+            return call()
+        norms = self._captured if torch.cuda.is_current_stream_capturing() else self._norms
+        group = call.arguments["self"]
+        config = group.ddp_config
+        megatrons_check = group.check_grads
+        is_checked = config.check_for_nan_in_grad or config.check_for_large_grads
+
+        def measure(*given: Any, **named: Any) -> None:
+            norms.extend(_norm_of(bucket.grad_data) for bucket in group.buckets)
+            if is_checked:
+                megatrons_check(*given, **named)
+
+        if not is_checked:
+            config = copy(config)
+            config.check_for_nan_in_grad = True
+        with patch.multiple(group, ddp_config=config, check_grads=measure):
+            return call()
+
+
+def _norm_of(gradients: Tensor) -> Tensor:
+    # The norm of sound float16 gradients may exceed that type's range.
+    dtype = torch.promote_types(gradients.dtype, torch.float32)
+    norm: Tensor = torch.linalg.vector_norm(gradients.detach(), dtype=dtype)
+    return norm
+
+
+_BUFFERS = "megatron.core.distributed.param_and_grad_buffer"
+_GROUP = f"{_BUFFERS}:_ParamAndGradBucketGroup"
+_CONFIG = "megatron.core.distributed:DistributedDataParallelConfig"
+
+LOCAL_NORMS: Final = Feature(
+    "local gradient norms",
+    without="Only Megatron's NaN check shows which replica has computed a wrong gradient.",
+    hooks={LocalNorms: {f"{_GROUP}.start_grad_sync": LocalNorms.start_grad_sync}},
+    uses=(
+        f"{_BUFFERS}:_ParamAndGradBucket.grad_data",
+        f"{_CONFIG}.check_for_large_grads",
+        f"{_CONFIG}.check_for_nan_in_grad",
+        f"{_GROUP}.buckets",
+        f"{_GROUP}.check_grads",
+        f"{_GROUP}.ddp_config",
+    ),
+)
