@@ -247,7 +247,7 @@ OVERVIEW = Board(
             "above that at full speed, GPUs are missing or slow, or data is late.",
             {
                 "latest": f"{_gauge('trained_step_seconds')} and {_gauge('training')} == 1",
-                "at full speed": f"{_gauge('usual_step_seconds')} > 0",
+                "at full speed": f"{_gauge('full_speed_step_seconds')} > 0",
             },
             "s",
         ),

@@ -111,6 +111,9 @@ class RunSpec:
     address: JobAddress | None = None
     """Where other jobs can ask whether this one runs, if its etcd is reachable for them."""
     early_server: EarlyServer | None = None
+    command_digest: str = ""
+    """The journal has this and `is_moe`, to tell which steps should be equally fast."""
+    is_moe: bool = False
 
     @property
     def devices(self) -> tuple[DeviceId, ...]:
@@ -219,6 +222,8 @@ def _start_fields(run: RunSpec, clock: JobClock) -> dict[str, Any]:
         "booted_at": clock.booted_at,
         "loop": run.loop,
         "obstacles": UNSET if run.obstacles is None else to_builtins(run.obstacles),
+        "command_digest": run.command_digest or UNSET,
+        "is_moe": run.is_moe or UNSET,
     }
 
 

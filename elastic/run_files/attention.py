@@ -87,6 +87,8 @@ def was_stopped_by_user(status: JobStatus) -> bool:
 def _while_training(status: JobStatus) -> tuple[Urgency, str]:
     lacks_gpus = status.condition is Condition.DEGRADED and not status.spares
     chores = [*(_missing_hardware if lacks_gpus else _lost_hardware)(status), *_suspects(status)]
+    if status.slowdown and not status.stragglers:
+        chores.append("Check the network and the data's storage, because the job has slowed down.")
     if status.spike_since is not None:
         chores.append("Watch the loss spike, and use `everstep rollback` if it does not end.")
     if status.failed_saves:

@@ -59,6 +59,7 @@ _Shown = msgspec.defstruct(
         ("peak_flops", Any, None),
         ("peak_memory_bytes", Any, None),
         ("spike_since", Any, None),
+        ("gpu_type", Any, None),
     ],
     namespace={
         "__getitem__": object.__getattribute__,

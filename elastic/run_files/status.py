@@ -22,11 +22,12 @@ from everstep.elastic.protocol.journal.recovery import (
     RanksKeptEntry,
 )
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
+from everstep.elastic.run_files.full_speed import Slowdown
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
 from everstep.elastic.run_files.summary import summarize_failures
-from everstep.elastic.run_files.time_breakdown import goodput
+from everstep.elastic.run_files.time_breakdown import FULL, goodput
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
 """A job counts as silent once it has finished no step for both this many seconds and this many
@@ -176,6 +177,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The GPUs that still work, but have hardware warnings."""
     reset_state: str | None = None
     """What a resume has reset of the state in the script's own files, if anything."""
+    slowdown: Slowdown | None = None
+    """The step times, if the job is well below its full speed with all GPUs, or ended that way."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -250,6 +253,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         guests=tuple(plan.guests or ()) if plan is not None else (),
         why_no_guests=stats.why_no_guests,
         reset_state=stats.reset_state,
+        slowdown=stats.time_breakdown.slowdown if plan and plan.throughput >= FULL else None,
         why_no_snapshots=stats.why_no_snapshots,
         replicas=stats.replicas,
         wanted_replicas=stats.asked.wanted if stats.asked else None,

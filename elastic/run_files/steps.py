@@ -43,6 +43,8 @@ OPTIONAL = (
     "peak_flops",
     "peak_memory_bytes",
     "spike_since",
+    "gpu_type",
+    "rerun_backoff",
 )
 """The fields that a line of steps.jsonl has only if they are known."""
 

@@ -11,8 +11,7 @@ of its interval have arrived, in whatever order.
 Apart from validation, the remaining time between two commits is work. The part of it that the step
 would take at full speed is productive (`elastic.run_files.full_speed`). The rest is the cost of
 missing GPUs or of slowness. Work that a failure or a rollback discarded counts as redo. Full speed
-is measured again whenever the job is restarted, updated or scaled, and for each training stage and
-batch size.
+is measured for each workload (`elastic.run_files.workloads`).
 """
 
 from __future__ import annotations
@@ -48,8 +47,9 @@ from everstep.elastic.protocol.journal.training import (
     UserCodeReturnedEntry,
     UserCodeSlowEntry,
 )
-from everstep.elastic.run_files.full_speed import FullSpeed, Strength
+from everstep.elastic.run_files.full_speed import FullSpeed, Slowdown, Strength
 from everstep.elastic.run_files.step_seconds import StepSeconds
+from everstep.elastic.run_files.workloads import Workload, Workloads
 
 StepLine = Mapping[str, Any]
 """A line of steps.jsonl."""
@@ -137,18 +137,6 @@ class _Generation(NamedTuple):
     varied: tuple[int, int] | None = None
 
 
-class _Workload(NamedTuple):
-    """The properties that determine how long a step takes at full speed.
-
-    `version` counts the restarts and updates, each of which may change any setting.
-    """
-
-    version: int = 0
-    size: int = 0
-    stage: int = 0
-    batch: int = 0
-
-
 class _Commit(NamedTuple):
     """A finished step whose time has not been classified (as training, recovery and so on) yet.
 
@@ -159,7 +147,7 @@ class _Commit(NamedTuple):
     at: float
     step: int | None
     strength: Strength = Strength()
-    workload: _Workload = _Workload()
+    workload: Workload = Workload()
     rest: State = State.REDO
     valid_seconds: float = 0.0
     save_seconds: float = 0.0
@@ -194,7 +182,7 @@ class TimeBreakdown:
     recoveries: list[Recovery] = field(default_factory=list)
     late_steps: float = 0.0
     usual_seconds: float = 0.0
-    """The latest median time of a step with all GPUs, or 0 before the first such step."""
+    """The median time of a step with all GPUs, or of those in a slowdown. It is 0 at first."""
     _totals: dict[State, float] = field(default_factory=lambda: dict.fromkeys(State, 0.0))
     _settled_to: float = math.nan
     _launched_at: float = math.inf
@@ -213,12 +201,10 @@ class TimeBreakdown:
     # The saves of Megatron's loop, by the step that waited for them.
     _saves: dict[int, CheckpointEntry] = field(default_factory=dict)
     _generations: dict[int, _Generation] = field(default_factory=dict)
-    _version: int = 0
     # The largest batch of any plan since the job's last start.
     _batch: int = 0
-    # The full speed of the steps from `_first_step` on, which have one workload.
-    _speed: FullSpeed = field(default_factory=FullSpeed)
-    _workload: _Workload | None = None
+    _workloads: Workloads = field(default_factory=Workloads)
+    # The steps from this one on have the current workload.
     _first_step: int = 0
     # Each committed step's seconds in the WORTH states.
     _worth: dict[State, StepSeconds] = field(
@@ -229,6 +215,20 @@ class TimeBreakdown:
     def _has_begun(self) -> bool:
         """Whether the run has had a plan."""
         return not math.isnan(self._settled_to)
+
+    @property
+    def _speed(self) -> FullSpeed:
+        return self._workloads.speed
+
+    @property
+    def full_speed_seconds(self) -> float | None:
+        """The time of a step of the current workload at full speed, once one is measured."""
+        return self._speed.seconds if self._speed.steps else None
+
+    @property
+    def slowdown(self) -> Slowdown | None:
+        """The slowdown of the latest steps with all GPUs, if they had one."""
+        return self._speed.slowdown
 
     def seconds(self, now: float | None = None) -> dict[State, float]:
         """Return the seconds that the job has spent on each activity, such as training or recovery.
@@ -258,6 +258,7 @@ class TimeBreakdown:
             return
         if isinstance(entry, StartEntry | RestartEntry):
             self._sees_steps = has_hooks(entry)
+            self._workloads.start(entry)
         if not self._sees_steps:
             # Without steps, nothing tells productive time from lost time.
             return
@@ -287,7 +288,7 @@ class TimeBreakdown:
                 if entry.blocked_seconds and entry.step + 1 >= self._worth[WORK].stop:
                     self._saves[entry.step + 1] = entry
             case UpdateAppliedEntry():
-                self._version += 1
+                self._workloads.update(entry)
             case RollbackEntry():
                 self._abandoned = entry.generation
             case TakenBackEntry():
@@ -368,7 +369,7 @@ class TimeBreakdown:
             line["at"],
             line["step"],
             strength,
-            _Workload(self._version, size, line.get("stage") or 0, batch),
+            self._workloads.of_step(line, size, batch),
             valid_seconds=line.get("valid_seconds", 0.0),
             save_seconds=line.get("save_seconds", 0.0),
             generation=line["generation"],
@@ -384,7 +385,7 @@ class TimeBreakdown:
             self._totals[State.HALTED] += max(0.0, at - self._settled_to)
             self._settled_to = max(at, self._settled_to)
         self._is_over = False
-        self._version, self._batch = self._version + 1, 0
+        self._batch = 0
         self._marks.clear()
         self._stalls.clear()
         self._saves.clear()
@@ -442,8 +443,8 @@ class TimeBreakdown:
         if self._is_plain(commit):
             self._settle_work((until,), commit.strength)
             return
-        if commit.step is not None and commit.workload != self._workload:
-            self._workload, self._speed = commit.workload, FullSpeed()
+        if commit.step is not None and commit.workload != self._workloads.current:
+            self._workloads.use(commit.workload)
             self._first_step = commit.step
         measured = self._speed.steps
         spans, state = self._spans(until)
@@ -483,14 +484,16 @@ class TimeBreakdown:
         That is true of nearly all steps.
         """
         is_next = self._state is WORK and commit.step == self._worth[WORK].stop
-        is_known = commit.workload == self._workload and self._speed.steps >= WARM_STEPS
+        is_known = commit.workload == self._workloads.current and self._speed.steps >= WARM_STEPS
         pauses = commit.valid_seconds or commit.save_seconds
         return is_next and is_known and not self._marks and not pauses
 
     def _measure(self, work: Sequence[float], strength: Strength) -> list[float]:
         """Record the durations of uninterrupted steps, and return their times at full speed."""
-        productive = self._speed.add(work, strength)
-        self.usual_seconds = self._speed.measured.value or self.usual_seconds
+        speed = self._speed
+        productive = speed.add(work, strength)
+        usual = speed.slowdown.step_seconds if speed.slowdown else speed.measured.value
+        self.usual_seconds = usual or self.usual_seconds
         return productive
 
     def _settle_work(self, commits: Iterable[float], strength: Strength) -> None:

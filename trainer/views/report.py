@@ -291,6 +291,7 @@ def _head(status: JobStatus, plans: Sequence[PlanEntry], incidents: Sequence[Inc
         **progress_rows(status.progress, status.loop),
         **_repeated(status, plans, incidents),
         "goodput": "?" if status.goodput is None else f"{status.goodput:.1%}",
+        **({"slowdown": str(status.slowdown)} if status.slowdown else {}),
         "incidents": f"{len(incidents):,}",
         "mean time to recover": _time_to_recover(incidents) or "none",
         **delays_of(status.progress, status.slowest_nodes),

@@ -134,6 +134,8 @@ def _progress_rows(status: JobStatus, now: float) -> Rows:
         hour = status.goodput_last_hour
         last = f", {hour:.1%} in the last hour" if hour is not None else ""
         yield "goodput", f"{status.goodput:.1%}{last}"
+    if status.slowdown:
+        yield "slowdown", str(status.slowdown)
 
 
 def _checkpoint_rows(status: JobStatus) -> Rows:

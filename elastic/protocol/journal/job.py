@@ -30,6 +30,10 @@ class StartEntry(JournalEntry, frozen=True, kw_only=True, tag="start"):
     """The settings that determine the training result. A resumed job is compared with them."""
     code: Mapping[str, str] | UnsetType = UNSET
     """A digest of each of the user's source files, by file name."""
+    command_digest: str | UnsetType = UNSET
+    """A digest of the script's command and of the settings that decide its speed."""
+    is_moe: bool | UnsetType = UNSET
+    """True if the model is a mixture of experts."""
 
 
 class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
@@ -64,6 +68,10 @@ class RestartEntry(JournalEntry, frozen=True, kw_only=True, tag="restart"):
     """On the frozen loop, the run's training stages (`train.stages`) as recorded at this start."""
     reason: str | UnsetType = UNSET
     """Why the nodes started the job again by themselves, as after losing its etcd."""
+    command_digest: str | UnsetType = UNSET
+    """A digest of the script's command and of the settings that decide its speed."""
+    is_moe: bool | UnsetType = UNSET
+    """True if the model is a mixture of experts."""
 
 
 class WorkersReadyEntry(JournalEntry, frozen=True, kw_only=True, tag="workers_ready"):

@@ -142,6 +142,10 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     """The peak FLOP/s of one GPU, if it is known."""
     spike_since: int | None = None
     """On Megatron's loop, the first step of a spike from which the loss has not yet recovered."""
+    gpu_type: str | None = None
+    """On Megatron's loop, the name of the last rank's GPU, such as NVIDIA H200."""
+    rerun_backoff: tuple[float, float, float] | None = None
+    """On Megatron's loop, a `trainer.numerics.backoff.Backoff` that lasts beyond this step."""
 
     @property
     def update_skipped(self) -> bool:

@@ -27,6 +27,7 @@ from everstep.trainer.launch.job_file import JobFile
 from everstep.trainer.launch.loop import Loop, Prepared
 from everstep.trainer.launch.megatron import flags as megatron_flags
 from everstep.trainer.launch.megatron import head_start
+from everstep.trainer.launch.megatron.command_digest import command_digest
 from everstep.trainer.launch.megatron.command_form import missing_program
 from everstep.trainer.launch.megatron.faults import CAMPAIGN, unsupported
 from everstep.trainer.launch.megatron.hints import job_code
@@ -114,6 +115,8 @@ class MegatronLoop(Loop[MegatronStart]):
             save=run.checkpoint.location if run.checkpoint.is_on else "",
             loop="megatron",
             obstacles=obstacles_of(config),
+            command_digest=command_digest(config),
+            is_moe=bool(config.megatron.expert_sizes),
         )
         problems = [] if role.is_launched else list(self._start_problems(found, run_dir))
         assert config.script.called is not None

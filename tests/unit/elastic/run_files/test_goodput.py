@@ -125,7 +125,7 @@ def test_a_stage_with_shorter_steps_hides_no_missing_gpus(goodput):
 def test_new_settings_have_their_own_full_speed(goodput, event):
     run = Run().steps(60, 1.0)
     run.at += 0.001
-    run.entry(event, settings={}).plan(pause=10.0).steps(20, 3.0)
+    run.entry(event, id="first", settings={}).plan(pause=10.0).steps(20, 3.0)
     assert goodput(run) == 120 / 140
 
 

@@ -1,0 +1,104 @@
+"""Decides which steps of a run do the same work, and so have the same full speed. Pure.
+
+Steps of different launches are compared only if the journal shows the same command and code for
+both. Earlier releases and the frozen loop record no command, so their launches stand alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import msgspec
+from xxhash import xxh3_64_hexdigest
+
+from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
+from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
+from everstep.elastic.run_files.full_speed import WINDOW_STEPS, FullSpeed
+
+ROUTER_WARM_UP_STEPS = 1000
+"""The first steps of an MoE, whose speed rises or falls while its routers learn. In Megatron-LM's
+golden values, it changes by up to a third, and settles within 500 steps."""
+KEPT = 16
+"""The number of recently used workloads whose full speed is remembered."""
+
+
+class Workload(NamedTuple):
+    """The properties that determine how long a step takes at full speed.
+
+    `program` identifies the command, the code and any update. `warm_up` counts down the windows of
+    an MoE's warm-up, so that none of them is compared with later steps.
+    """
+
+    program: tuple[str, ...] = ()
+    gpu_type: str = ""
+    gpus: int = 0
+    size: int = 0
+    stage: int = 0
+    batch: int = 0
+    warm_up: int = 0
+
+
+@dataclass(slots=True)
+class Workloads:
+    """What a run executes now, and the full speeds of its recent workloads."""
+
+    _command: str = ""
+    _code: str = ""
+    _update: str = ""
+    _is_moe: bool = False
+    # The one in use is last.
+    _speeds: list[tuple[Workload, FullSpeed]] = field(
+        default_factory=lambda: [(Workload(), FullSpeed())]
+    )
+
+    @property
+    def current(self) -> Workload:
+        """The workload in use."""
+        return self._speeds[-1][0]
+
+    @property
+    def speed(self) -> FullSpeed:
+        """The full speed of the workload in use."""
+        return self._speeds[-1][1]
+
+    def start(self, entry: StartEntry | RestartEntry) -> None:
+        """Note the command and the code of a launch."""
+        self._command = entry.command_digest or f"unknown at {entry.at}"
+        if not entry.command_digest:
+            del self._speeds[:-1]
+        self._is_moe = bool(entry.is_moe)
+        # A controller may know only some of the files, so unequal lists alone show no change.
+        if isinstance(entry, StartEntry) or entry.changed_code:
+            self._code = digest_of(entry.code or {})
+        update = entry.update if isinstance(entry, RestartEntry) else None
+        self._update = update["id"] if update else ""
+
+    def update(self, entry: UpdateAppliedEntry) -> None:
+        """Note an update, which may have changed any flag or code."""
+        self._update = entry.id
+
+    def of_step(self, line: Mapping[str, Any], size: int, batch: int) -> Workload:
+        """Return the workload of a line of steps.jsonl, in a job of `size` replicas."""
+        warm_up = ROUTER_WARM_UP_STEPS // WINDOW_STEPS - line["step"] // WINDOW_STEPS
+        return Workload(
+            (self._command, self._code, self._update),
+            line.get("gpu_type") or "",
+            line.get("gpus") or 0,
+            size,
+            line.get("stage") or 0,
+            batch,
+            max(0, warm_up) if self._is_moe else 0,
+        )
+
+    def use(self, workload: Workload) -> None:
+        """Switch to a workload, with all that was measured for it earlier."""
+        speeds = dict(self._speeds)
+        speed = speeds.pop(workload, None) or FullSpeed()
+        self._speeds = [*speeds.items(), (workload, speed)][-KEPT:]
+
+
+def digest_of(value: object) -> str:
+    """Return a short digest of a JSON value, whatever the order of its keys."""
+    return xxh3_64_hexdigest(msgspec.json.encode(value, order="sorted"))
