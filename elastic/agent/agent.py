@@ -69,6 +69,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import generation_of
 from everstep.elastic.rendezvous.server import RendezvousServer
+from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.own_errors import Backoff, ErrorLog
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.elastic.store.port import (
@@ -327,6 +328,8 @@ class _Life:
         self._spec = spec
         self._store = store
         self._spawner = spawner
+        self._debug_log = DebugLog.open(spec.logs, f"node{spec.node}")
+        spec = replace(spec, debug_log=self._debug_log.address)
         self._processes = make_processes(spec, spawner, self.deliver, self._call)
         self._hardware = make_hardware(spec, self.deliver)
         self.machine: AgentMachine
@@ -483,7 +486,9 @@ class _Life:
     def _handle(self, event: Event) -> None:
         if isinstance(event, events.WorkerWrote):
             self._snapshots.notice_period.record(event.message)
-        for effect in self.machine.handle(event):
+        effects = self.machine.handle(event)
+        self._debug_log.decision(event, effects)
+        for effect in effects:
             self._perform(effect)
         if (
             self._has_new_faults
@@ -552,7 +557,7 @@ class _Life:
                 with self._errors.contained("Naming a GPU for the probes"):
                     self._hardware.identify(device, accelerator)
             case events.Kill():
-                self._processes.kill(effect.member)
+                self._processes.kill(effect.member, is_hung=effect.is_hung)
             case events.LookAtDisk():
                 self._looks.put_nowait(effect)
             case events.ReportWithSnapshots(report):

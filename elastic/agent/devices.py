@@ -216,7 +216,8 @@ class NodeDevices:
         if worker is None:
             return []
         worker.killed_for = signal
-        return [events.Kill(member)]
+        is_hung = not isinstance(signal, Fenced) or signal.kind is FaultKind.HANG
+        return [events.Kill(member, is_hung)]
 
     def worker_ended(self, event: events.WorkerEnded) -> tuple[Failed | None, list[Effect]]:
         """Return the report of a worker's failure, if it is news, and the actions to replace it."""

@@ -299,6 +299,8 @@ class Kill:
     """Kill a worker's process group. `WorkerEnded` follows."""
 
     member: Member
+    is_hung: bool = False
+    """Whether it has missed a deadline, so that its stacks are dumped first."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,6 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from signal import SIGURG
 from typing import TypeAlias
 
 import msgspec
@@ -28,6 +27,7 @@ from everstep.elastic.agent.spawn import Child, Spawner, reap_orphans
 from everstep.elastic.agent.storage_probe import StorageProbe
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.faults.schema import Fault
+from everstep.elastic.linux import stacks
 from everstep.elastic.linux.spool import path_of
 from everstep.elastic.linux.starting import KILL_SECONDS
 from everstep.elastic.linux.threads import in_thread
@@ -44,16 +44,20 @@ from everstep.elastic.run_files.output import open_worker_log
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.run_files.redaction import redacted, with_redacted_errors
 from everstep.elastic.store.job_clock import JobClock
-from everstep.health.classify import HeartbeatLost, ProcessExited
+from everstep.health.classify import ProcessExited
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.policy import look_seconds, storage_look_seconds
 from everstep.health.probes.base import Probe
-from everstep.health.probes.process import ProcessProbe, error_file, read_error, read_exit
+from everstep.health.probes.process import (
+    HUNG_WORKER,
+    ProcessProbe,
+    error_file,
+    read_error,
+    read_exit,
+)
 from everstep.health.rules import NO_RULES, Rules
 
-PRINT_STACKS, STACKS_SECONDS = SIGURG, 0.1
-"""The signal on which a worker logs its stacks even if the GIL is held, and the time allowed."""
 ERROR_FILE_SECONDS = 1.0
 """How long the report of a worker's exit waits for its error file on shared storage."""
 
@@ -79,6 +83,8 @@ class WorkerSpec:
     """The job's token, which authenticates the worker at the agents' ports."""
     rendezvous: str = ""
     """The host:port of the rendezvous store of the worker's own agent."""
+    debug_log: str = ""
+    """The address of the node's debug log, if that is on."""
 
 
 WorkerMain: TypeAlias = Callable[[Connection, WorkerSpec], None]
@@ -130,6 +136,8 @@ class NodeSpec:
     """The number of its own errors in a row after which the agent still registers again."""
     secrets: frozenset[str] = field(default=frozenset(), repr=False)
     """What to redact from the workers' errors, besides the secrets of the agent's own process."""
+    debug_log: str = ""
+    """The address of the node's debug log, if that is on."""
 
 
 @dataclass(slots=True)
@@ -149,8 +157,11 @@ class _Process:
     early: list[bytes] = field(default_factory=list)
     is_unwanted: bool = False
     reading: asyncio.Task[str] | None = None
+    dumping: asyncio.Task[None] | None = None
 
     def close(self) -> None:
+        if self.dumping is not None:
+            self.dumping.cancel()
         self.connection.close()
         os.close(self.spool)
 
@@ -231,11 +242,6 @@ class NodeProcesses:
                 if child is None:
                     # The fork server did not even fork the worker in time.
                     self._spawner.replace_server()
-                elif isinstance(signal, HeartbeatLost):
-                    with suppress(ProcessLookupError):
-                        os.kill(child.pid, PRINT_STACKS)
-            if any(isinstance(signal, HeartbeatLost) for signal in signals):
-                await asyncio.sleep(STACKS_SECONDS)
             for signal in signals:
                 self._deliver(events.WorkerHangs(signal, self._liveness.hang_of(signal)))
             self._deliver(events.StallChecked(self._liveness.stalled()))
@@ -256,6 +262,7 @@ class NodeProcesses:
             error_file=error_file(log),
             thorough=thorough,
             token=spec.token,
+            debug_log=spec.debug_log,
         )
         connection = self._spawner.fork(device)
         spool = open_worker_log(log)
@@ -283,10 +290,31 @@ class NodeProcesses:
             with suppress(OSError):
                 process.connection.send_bytes(encoded)
 
-    def kill(self, member: Member) -> None:
-        """Kill the process group of a worker, now or as soon as the worker is forked."""
+    def kill(self, member: Member, *, is_hung: bool = False) -> None:
+        """Kill the process group of a worker, now or as soon as the worker is forked.
+
+        One that `is_hung` first gets a moment to dump its stacks.
+        """
         process = self._processes[member]
         process.is_unwanted = True
+        if process.child is None:
+            return
+        if not is_hung:
+            process.child.kill()
+        elif process.dumping is None:
+            process.dumping = asyncio.create_task(self._dump_and_kill(process))
+
+    async def _dump_and_kill(self, process: _Process) -> None:
+        def dump(pid: int, log: int) -> None:
+            try:
+                stacks.dump_stacks(pid, HUNG_WORKER, log)
+            finally:
+                os.close(log)
+
+        with self._errors.contained("Dumping a hung worker's stacks"), suppress(TimeoutError):
+            if process.child is not None:
+                dumped = in_thread(dump, process.child.pid, os.dup(process.spool))
+                await asyncio.wait_for(dumped, 2 * stacks.MAX_SECONDS)
         if process.child is not None:
             process.child.kill()
 

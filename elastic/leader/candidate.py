@@ -39,6 +39,7 @@ from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.job import ControllerErrorEntry
 from everstep.elastic.protocol.keys import decode, error_key, job_prefix, position_key
 from everstep.elastic.protocol.messages import StopRequested
+from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import lines_backward
 from everstep.elastic.run_files.own_errors import ErrorLog, one_line
@@ -253,6 +254,7 @@ class Candidate:
             checkpoints=self._checkpoints,
             save=self._save,
             faults=self._faults,
+            debug_log=DebugLog.open(self._logs, "controller"),
         )
         lacks_only_summary = False
         try:

@@ -84,6 +84,7 @@ from everstep.elastic.protocol.messages import (
     Requested,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.store.job_clock import JobClock
 from everstep.elastic.store.port import Change, LeaseLost, Store
@@ -134,7 +135,9 @@ class Term:
         checkpoints: FolderLocation | None,
         faults: Collection[int],
         save: SaveLocation | None = None,
+        debug_log: DebugLog | None = None,
     ) -> None:
+        self._debug_log = debug_log or DebugLog()
         self.known = begins_at
         self._store = store
         self._job = job
@@ -246,7 +249,9 @@ class Term:
         if isinstance(event, Tick):
             self._note_wall_clock(now)
             event = Tick(self._lag())
-        return self._controller.handle(event, now)
+        effects = self._controller.handle(event, now)
+        self._debug_log.decision(event, effects)
+        return effects
 
     def _lag(self) -> float:
         """Return the seconds since the last tick in which no answer could reach the controller."""

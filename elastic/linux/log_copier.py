@@ -86,13 +86,16 @@ class _File:
 
     part_bytes = 256 << 10
 
-    def __init__(self, path: Path, listed_in: str) -> None:
+    def __init__(self, path: Path, listed_in: str, rotate_at: int = 0) -> None:
+        self._rotate_at = rotate_at
         self._path = path
         self._listed_in = listed_in
         self._descriptor: int | None = None
 
     def write(self, data: bytes) -> int:
         try:
+            if self._rotate_at:
+                self._rotate_if_full()
             if self._descriptor is None:
                 self._descriptor = open_to_append(self._path)
             if self._listed_in:
@@ -107,6 +110,15 @@ class _File:
             with suppress(OSError):
                 os.close(self._descriptor)
         self._descriptor = None
+
+    def _rotate_if_full(self) -> None:
+        if self._descriptor is None or os.fstat(self._descriptor).st_size < self._rotate_at:
+            return
+        self.close()
+        # Another controller may have rotated it already.
+        with suppress(FileNotFoundError):
+            if self._path.stat().st_size >= self._rotate_at:
+                self._path.replace(f"{self._path}.1")
 
     def _add_to_list(self, size: int) -> None:
         with suppress(OSError):
@@ -260,8 +272,8 @@ def main() -> None:
                 listening = []
                 must_end = message == FINISH
             else:
-                number, path, listed_in = json.loads(message)
-                log = _File(Path(path), listed_in) if path else _Stream(descriptors[1])
+                number, path, listed_in, rotate_at = json.loads(message)
+                log = _File(Path(path), listed_in, rotate_at) if path else _Stream(descriptors[1])
                 series = Path(path).name.partition(".")[0] or str(number)
                 copies[number] = _Copy(descriptors[0], log, newest.get(series))
                 newest[series] = copies[number].has_begun

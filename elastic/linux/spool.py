@@ -36,12 +36,14 @@ LAST_BYTES = 64 << 10
 NAME_PREFIX = "logs/"
 
 
-def open_spool(log: Path, listed_in: Path | None = None) -> int:
+def open_spool(log: Path, listed_in: Path | None = None, *, rotate_at: int = 0) -> int:
     """Return a descriptor whose output is appended to `log`, until all its copies are closed.
 
-    The log's name and its size so far are added to the file `listed_in`. Raises OSError.
+    The log's name and its size so far are added to the file `listed_in`. A log that has reached
+    `rotate_at` bytes replaces the file with the further suffix ".1". Raises OSError.
     """
-    return _copier.add(str(log.absolute()), str(listed_in.absolute()) if listed_in else "")
+    listed = str(listed_in.absolute()) if listed_in else ""
+    return _copier.add(str(log.absolute()), listed, rotate_at=rotate_at)
 
 
 def path_of(spool: int) -> Path:
@@ -165,7 +167,7 @@ class _Copier:
         self._has_tried = threading.Event()
         self._is_finishing = False
 
-    def add(self, log: str, listed_in: str, *parked: int) -> int:
+    def add(self, log: str, listed_in: str, *parked: int, rotate_at: int = 0) -> int:
         writer = memfd_create(NAME_PREFIX + Path(log).name)
         try:
             fcntl.fcntl(writer, fcntl.F_SETFL, os.O_APPEND)
@@ -176,7 +178,7 @@ class _Copier:
             raise
         with self._lock:
             number = next(self._numbers)
-            order = json.dumps([number, log, listed_in]).encode()
+            order = json.dumps([number, log, listed_in, rotate_at]).encode()
             self._spools[number] = _Spool(order, reader, parked)
             self._unsent.append(self._spools[number])
             self._send()

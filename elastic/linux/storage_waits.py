@@ -59,21 +59,23 @@ def waits_below(pid: int, but: Collection[int] = (), proc: str = "/proc") -> Ite
     folders = [f"{proc}/{pid}/task/{thread}" for thread in threads]
     for thread, folder in zip(threads, folders, strict=True):
         what = _awaited(folder)
-        if what and (sleeps := re.search(r"\nvoluntary\w+:\s*(\d+)", _read(f"{folder}/status"))):
-            calls = sum(map(int, re.findall(r"sysc[rw]: (\d+)", _read(f"{folder}/io"))))
+        if what and (
+            sleeps := re.search(r"\nvoluntary\w+:\s*(\d+)", read_proc(f"{folder}/status"))
+        ):
+            calls = sum(map(int, re.findall(r"sysc[rw]: (\d+)", read_proc(f"{folder}/io"))))
             yield FileWait(int(thread), what, int(sleeps[1]), calls)
-    for child in _children(pid, folders):
+    for child in children_of(pid, folders):
         if child not in but:
             yield from waits_below(child, but, proc)
 
 
 def _awaited(thread: str) -> str:
     """Return the file that a thread waits for, or else the kind of its wait for storage, or ""."""
-    function = _read(f"{thread}/wchan")
+    function = read_proc(f"{thread}/wchan")
     if _SLEEPS.search(function):
         return ""
     # A thread is `running`, or in the call -1 if it has faulted.
-    words = _read(f"{thread}/syscall").split()
+    words = read_proc(f"{thread}/syscall").split()
     call = int(words[0]) if len(words) > 1 else None
     if call in _BY_DESCRIPTOR:
         with suppress(OSError):
@@ -85,16 +87,17 @@ def _awaited(thread: str) -> str:
     return ""
 
 
-def _children(pid: int, threads: list[str]) -> list[int]:
+def children_of(pid: int, threads: list[str]) -> list[int]:
+    """Return the children of a process whose `threads` have these folders in /proc."""
     if os.access("/proc/thread-self/children", os.R_OK):
-        return [int(child) for it in threads for child in _read(f"{it}/children").split()]
+        return [int(child) for it in threads for child in read_proc(f"{it}/children").split()]
     try:
         return [child.pid for child in psutil.Process(pid).children()]
     except psutil.Error:
         return []
 
 
-def _read(path: str) -> str:
+def read_proc(path: str) -> str:
     """Return a file of /proc, or "" if its thread has ended or a sandbox hides it."""
     try:
         file = os.open(path, os.O_RDONLY)

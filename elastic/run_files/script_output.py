@@ -7,6 +7,7 @@ the output omits:
 - a line that another rank has just printed too,
 - a Python warning that was shown before, because each standby process repeats the import warnings,
 - after a restart, Megatron's arguments and any other startup output that was already shown,
+- the stacks that precede a kill, which thousands of ranks may print at once,
 - what a rank prints while it leaves a plan, such as the false errors of aborted collectives.
 """
 
@@ -29,6 +30,7 @@ from everstep.elastic.linux.log_copier import DROPPED
 from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.run_files.output import worker_list
 from everstep.elastic.run_files.tail import Tail
+from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
 
 STARTS, RESTARTS, TRAINS, LEAVES = "starts", "restarts", "trains", "leaves"
 POLL_SECONDS = 0.2
@@ -65,6 +67,7 @@ class Repeats:
         self._generation = 0
         self._doing: dict[str, str] = {}
         self._in_arguments: set[str] = set()
+        self._in_stacks: set[str] = set()
         self._warnings: set[int] = set()
         self._after_old_warning: set[str] = set()
         self._of_starts: set[int] = set()
@@ -83,10 +86,14 @@ class Repeats:
             is_again = mark[2] == STARTS and generation > self._first_generation
             self._doing[log] = RESTARTS if is_again else mark[2]
             self._in_arguments.discard(log)
+            self._in_stacks.discard(log)
             # A rank may have been killed in the middle of a line.
             return mark[1] or None
         if line.startswith(DROPPED):
             self._doing[log] = TRAINS  # A marker may be among the dropped lines.
+            self._in_stacks.discard(log)
+        if self._is_of_stacks(log, line):
+            return None
         doing, message = self._doing.get(log, STARTS), _PREFIX.sub("", line)
         if doing == LEAVES or self._is_old_warning(log, message):
             return None
@@ -100,6 +107,14 @@ class Repeats:
             if len(self._of_starts) < MOST_REMEMBERED:
                 self._of_starts.add(key)
         return None if self._is_of_another_rank(log, hash(message), now) else line
+
+    def _is_of_stacks(self, log: str, line: str) -> bool:
+        if STACKS_END in line:
+            self._in_stacks.discard(log)
+            return True
+        if line.startswith(STACKS_BEGIN):
+            self._in_stacks.add(log)
+        return log in self._in_stacks
 
     def _is_old_warning(self, log: str, message: str) -> bool:
         """Return whether a line is a repeated Python warning, or the source line after one."""

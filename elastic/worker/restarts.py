@@ -109,6 +109,9 @@ class RestAsSpare:
 class KillRank:
     """Kill the process that runs the training script. `RankEnded` follows."""
 
+    may_hang: bool = False
+    """Whether it or the job has missed a deadline, so that its stacks are dumped first."""
+
 
 Event: TypeAlias = Quiesce | Adopt | WarmSpares | StorageHolds | RankEnded | Tick | RankMessage
 Effect: TypeAlias = StartRank | StartWarmUp | StopRank | RestAsSpare | KillRank | WorkerMessage
@@ -265,7 +268,8 @@ class Restarts:
         """Start the rank's time for leaving, or kill it if it may not stay."""
         assert self._run is not None
         if not (order.in_place and self._run.listens) or self._member in order.replaced:
-            return self._kill(now)
+            # The controller aborts everything if it cannot tell who holds up the job.
+            return self._kill(now, may_hang=order.abort_all or self.stage is Stage.LEAVING)
         if self.stage is not Stage.LEAVING:
             self._enter(Stage.LEAVING, now, self._leave_seconds)
         return []
@@ -429,11 +433,12 @@ class Restarts:
         cause = ErrorCause.NCCL if OF_NCCL.search(how) else ErrorCause.CONNECTION
         return [ConnectionLost(self._run.plan.generation, self._member, how, cause)]
 
-    def _kill(self, now: float) -> list[Effect]:
+    def _kill(self, now: float, *, may_hang: bool = False) -> list[Effect]:
         if self.stage in (Stage.ABSENT, Stage.KILLED):
             return []
+        kill = KillRank(may_hang or now >= self.deadline)
         self._enter(Stage.KILLED, now)
-        return [KillRank()]
+        return [kill]
 
 
 def _is_expected(anomaly: Anomaly, plan: Plan) -> bool:

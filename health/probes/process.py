@@ -20,6 +20,10 @@ ABORT_LINES = 200
 """The most log lines between the message of a C++ exception and the abort that it causes."""
 STAT_BYTES = 512
 """A size that covers the first three fields of a process's ``stat`` file."""
+STACKS_BEGIN = "everstep: Stacks of "
+STACKS_END = "everstep: End of stacks."
+HUNG_WORKER = "a worker that hangs"
+"""Follows `STACKS_BEGIN` in the log of a worker that its agent kills."""
 
 
 class ProcessProbe:
@@ -52,14 +56,28 @@ def read_exit(device: DeviceId, incarnation: int, status: int, log: Path) -> Pro
         file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
         lines = file.read().decode(errors="replace").strip().splitlines()
     last_words = gist(lines[-1]) if lines and status >= 0 else ""
-    telling = lines[-LOG_LINES:] if status >= 0 else []
-    # After a fatal signal, faulthandler lists the threads, each with its innermost frame first.
-    for number, line in enumerate(lines if status < 0 else ()):
-        if line.startswith("Current thread"):
-            telling = lines[number : number + LOG_LINES]
+    telling = lines[-LOG_LINES:] if status >= 0 else _last_frames(lines)
     said = tuple(filter(None, map(gist, telling)))
     raised = _uncaught(lines) if status == -signal.SIGABRT else ""
     return ProcessExited(device, incarnation, status, last_words, raised, said)
+
+
+def _last_frames(lines: list[str]) -> list[str]:
+    """Return where faulthandler saw a process crash or hang, with the innermost frame first.
+
+    The log may also have the stacks of earlier ranks, and those of other processes follow a rank's.
+    """
+    frames: list[str] = []
+    is_relevant = False
+    for number, line in enumerate(lines):
+        if line.startswith(STACKS_BEGIN):
+            is_relevant = line.startswith(STACKS_BEGIN + HUNG_WORKER)
+        elif "Fatal Python error" in line:
+            is_relevant = True
+        elif is_relevant and line.startswith("Current thread"):
+            frames = lines[number : number + LOG_LINES]
+            is_relevant = False
+    return frames
 
 
 def _uncaught(lines: list[str]) -> str:

@@ -5,7 +5,6 @@ Its parent may import this module without loading torch.
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import traceback
@@ -14,6 +13,7 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
+from everstep.elastic.linux.stacks import die_after
 from everstep.health.classify import describe_exit
 from everstep.health.formatting import duration
 
@@ -56,11 +56,10 @@ def run_rank(parent: Connection, own: PairRank) -> None:
     def on_start() -> None:
         nonlocal has_run
         has_run = True
-        signal.alarm(math.ceil(own.seconds))
+        die_after(own.seconds)
         parent.send(Timing())
 
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.alarm(math.ceil(own.seconds))
+    die_after(own.seconds)
     # torch's watchdog would leave a core file, and overwrite the job's flight recorder dumps.
     os.environ.update(TORCH_NCCL_ASYNC_ERROR_HANDLING="0", TORCH_NCCL_DUMP_ON_TIMEOUT="0")
     # A blocking wait polls too rarely to time an all-reduce.

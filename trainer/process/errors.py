@@ -12,7 +12,8 @@ import time
 import traceback
 from collections.abc import Iterator
 
-from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.run_files.redaction import redacted
 from everstep.health.error_causes import OF_ALLOCATION, device_error
 
@@ -31,7 +32,7 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
     """
     os.environ["TORCHELASTIC_ERROR_FILE"] = str(spec.error_file)
     faulthandler.enable()
-    faulthandler.register(PRINT_STACKS)
+    allow_stack_dumps()
 
     def record(error: BaseException) -> None:
         if UNKNOWN_GROUP in str(error):

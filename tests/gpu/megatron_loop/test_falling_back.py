@@ -1,6 +1,7 @@
 """New processes take over where a recovery in place fails, and no GPU is blamed for that."""
 
 import os
+import re
 import threading
 
 import pytest
@@ -40,8 +41,11 @@ def spoil_leaving():
         if member.device.index == STUCK:
             restarts._leave_seconds = 4.0
 
-    def starting(aborts, owner, abort):
-        start(aborts, owner, threading.Event().wait if is_on(STUCK) else abort)
+    def stuck_abort():
+        threading.Event().wait()
+
+    def starting(aborts, owner, abort, what):
+        start(aborts, owner, stuck_abort if is_on(STUCK) else abort, what)
 
     def settling():
         if is_on(RUINED):
@@ -51,7 +55,13 @@ def spoil_leaving():
     Restarts.__init__, Aborts.start, keeper.settle = with_less_patience, starting, settling
 
 
-def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(stock, tmp_path):
+@pytest.mark.parametrize(
+    "level", ["debug", pytest.param("", marks=pytest.mark.chaos, id="default")]
+)
+def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(
+    stock, tmp_path, monkeypatch, level
+):
+    monkeypatch.setenv("EVERSTEP_LOG", level)
     faults = [kill(3, "backward", replica=3, heal_at_step=0)]
     job = run_job(
         tmp_path,
@@ -68,6 +78,28 @@ def test_ranks_with_a_stuck_abort_or_a_sticky_cuda_error_are_replaced_alone(stoc
     assert "node0/0" in stuck and "did not leave its step and abort within" in stuck
     assert "node0/2" in ruined and "device-side assert" in ruined
     assert [failure["device"] for failure in job.entries("failure")] == ["node0/3"]
+
+    logs = tmp_path / "run" / "logs"
+    stacks = (logs / "node0-0.1.log").read_text()
+    threads = re.findall(r"Thread (0x\w+).*\n(?:  File .*\n)*?  File .* in stuck_abort", stacks)
+    assert threads
+    assert "Stacks of" not in (logs / "node0-1.1.log").read_text()
+    if level:
+        check_debug_log(logs, threads)
+    else:
+        assert not [*logs.glob("*debug*")]
+
+
+def check_debug_log(logs, stuck_threads):
+    text = (logs / "everstep-debug-node0.log").read_text()
+    begun = re.findall(r"node0/0#1 rank .* begin: abort of (.*) \(thread (\w+)\)", text)
+    assert {thread for _, thread in begun} == {*stuck_threads}
+    assert any(re.match(r"communicator DATA_PARALLEL\w* of 4 .*node0/3#1", it) for it, _ in begun)
+    assert not re.search(r"node0/0#1 rank .* end after .* abort of", text)
+    assert re.search(r"node0/1#1 rank .* end after .* abort of", text)
+    for words in "KillRank(may_hang=True)", "WorkerEnded", "hooks installed", "snapshot of step":
+        assert words in text
+    assert "Quiesce(generation=2" in (logs / "everstep-debug-controller.log").read_text()
 
 
 def spoil_second_runs():

@@ -315,7 +315,7 @@ class SimProcesses:
             worker = self.workers[member]
             clock.after(delay, worker.process.call, worker.receive, message)
 
-    def kill(self, member: Member) -> None:
+    def kill(self, member: Member, *, is_hung: bool = False) -> None:
         """Kill a worker, which hangs, or which the leader fences."""
         if member in self._early:
             self._unwanted[member] = self._sees_hardware

@@ -19,6 +19,7 @@ from types import CodeType
 from typing import Any
 from unittest.mock import patch
 
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.trainer.megatron_loop.adapter import copies, origins
 from everstep.trainer.megatron_loop.adapter.names import Name
 from everstep.trainer.megatron_loop.adapter.patches import Patch
@@ -81,6 +82,7 @@ def install(features: Iterable[Feature]) -> None:
     for feature in features:
         if feature in _installed or feature.why_off():
             continue
+        debug_log.debug("hooks installed: %s", feature.name)
         _installed.add(feature)
         if feature.set_up is not None:
             feature.set_up()
@@ -100,6 +102,7 @@ def install(features: Iterable[Feature]) -> None:
 
 def switch_off(feature: Feature) -> None:
     """Take a feature's hooks out of this process for good, or keep it from being installed."""
+    debug_log.debug("hooks switched off: %s", feature.name)
     for table in feature.tables() if feature in _installed else ():
         for function, hook in _found(table):
             for declared in function.declared, function.declared_inner:
@@ -119,6 +122,8 @@ def feature_of(code: CodeType) -> Feature | None:
 
 def attach(*objects: object) -> None:
     """Start to run the hooks that the installed features declare for the classes of `objects`."""
+    for each in objects:
+        debug_log.debug("hooks attached: %s", type(each).__name__)
     _attached.update({kind: each for each in objects for kind in type(each).__mro__})
     _activate()
 
@@ -199,6 +204,7 @@ def replace(owner: object, name: str, value: object) -> None:
 
 def detach_all() -> None:
     """Leave only the permanent hooks in Megatron, as a plan ends."""
+    debug_log.debug("hooks detached")
     _attached.clear()
     _replaced.close()
     _replaced_in_loop.clear()

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import torch
 
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 
 
@@ -18,11 +19,13 @@ class Aborts:
         self._threads: dict[object, threading.Thread] = {}
         self._starting, self._failure = threading.Lock(), ""
 
-    def start(self, owner: object, abort: Callable[[], None]) -> None:
-        """Call `abort` in a new thread, unless that was already done for `owner`."""
+    def start(self, owner: object, abort: Callable[[], None], what: str) -> None:
+        """Call `abort` in a new thread, once for each `owner`. The debug log calls it `what`."""
         with self._starting:
             if owner not in self._threads:
-                thread = threading.Thread(target=self._run, args=[abort], name="abort", daemon=True)
+                thread = threading.Thread(
+                    target=self._run, args=[abort, what], name="abort", daemon=True
+                )
                 self._threads[owner] = thread
                 thread.start()
 
@@ -35,11 +38,13 @@ class Aborts:
         if self._failure:
             raise CannotStay(f"aborting a communicator raised {self._failure}")
 
-    def _run(self, abort: Callable[[], None]) -> None:
+    def _run(self, abort: Callable[[], None], what: str) -> None:
         try:
-            if torch.cuda.is_initialized():
-                # A new thread starts on GPU 0, where NCCL would create a CUDA context.
-                torch.cuda.set_device(self._gpu())
-            abort()
+            # Stack dumps identify a thread in this form.
+            with debug_log.timed("abort of %s (thread %#018x)", what, threading.get_ident()):
+                if torch.cuda.is_initialized():
+                    # A new thread starts on GPU 0, where NCCL would create a CUDA context.
+                    torch.cuda.set_device(self._gpu())
+                abort()
         except Exception as error:
             self._failure = describe(error).splitlines()[0]

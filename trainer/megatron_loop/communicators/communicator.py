@@ -91,6 +91,11 @@ class Communicator:
             streams.release(self)
             raise
 
+    def __str__(self) -> str:
+        members = self.key.members
+        shown = members if len(members) <= 8 else (*members[:2], "...", members[-1])
+        return f"communicator {self.key.description} of {self.size} ({', '.join(map(str, shown))})"
+
     def serve(self, purpose: str, request: backends.Request) -> None:
         """Become the backend of a new process group."""
         self.purpose, self._store.target = purpose, request.store

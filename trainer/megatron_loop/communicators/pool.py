@@ -62,7 +62,7 @@ class Pool:
         aborts = Aborts(lambda: gpu)
         for communicator in evicted:
             self.why_gone[communicator.key] = why
-            aborts.start(communicator, communicator.abort)
+            aborts.start(communicator, communicator.abort, f"idle {communicator}")
         aborts.wait()
         for communicator in evicted:
             communicator.close()

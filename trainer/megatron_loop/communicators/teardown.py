@@ -13,6 +13,7 @@ between its attempts to connect, and would wake up in a communicator that the ab
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import wait
@@ -23,8 +24,10 @@ from typing import Final, NoReturn
 import torch
 import torch.distributed as dist
 
+from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.rendezvous.client import RendezvousStore
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 from everstep.trainer.megatron_loop.base.interruption import in_background
@@ -87,7 +90,8 @@ class Teardown:
         groups, pool = self._groups, self._pool
         with self._lock:
             self._close_gate()
-        self._drain()
+        with debug_log.timed("wait for the GPU and the other members"):
+            self._drain()
         if groups.gate.has_open_group:
             self._give_up(OPEN_GROUP)
         for group, communicator in groups.communicators.items():
@@ -138,6 +142,7 @@ class Teardown:
         # A GPU that stays busy may be hung, which only the worker's deadline can tell.
         wait([idle])
         if not gate.wait_for_launches(CONNECT_SECONDS):
+            dump_stacks(os.getpid(), "a rank whose launch does not return")
             self._give_up(STUCK_CONNECTING)
 
     def _end_graphs(self) -> None:
@@ -207,7 +212,7 @@ class Teardown:
         if not (communicator.can_abort_kernels or self._is_drained.is_set()):
             self._give_up(f"torch {torch.__version__} cannot abort the messages of a pipeline")
         self._why_aborted.setdefault(communicator, why)
-        self._aborts.start(communicator, abort)
+        self._aborts.start(communicator, abort, f"{communicator}, because {why}")
         if store := self._stores.get(communicator):
             store.abort()
 
@@ -215,7 +220,7 @@ class Teardown:
         """Abort the process groups that have no `Communicator`."""
         self._groups.gate.wait_until_unused(None)
         for group in self._groups.others():
-            self._aborts.start(group, partial(_abort_group, group))
+            self._aborts.start(group, partial(_abort_group, group), f"group {group.group_desc}")
 
     def _synchronize(self) -> None:
         if torch.cuda.is_initialized():

@@ -37,6 +37,7 @@ from everstep.elastic.protocol.messages import (
     SnapshotRequested,
 )
 from everstep.elastic.protocol.messages.requests import StoppedBy
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.script_output import RESTARTS, STARTS, mark_of
 from everstep.elastic.worker.link import AgentLink, Assigned, Received
 from everstep.health.error_causes import ErrorCause
@@ -159,6 +160,7 @@ class Rank:
         how = RESTARTS if assignment.snapshots.holders else STARTS
         sigterm.handled.clear()
         print(mark_of(assignment.rank, assignment.plan.generation, how))
+        debug_log.debug("rank %d of generation %d", assignment.rank, assignment.plan.generation)
         ending = ExitStack()
 
         def join() -> None:
@@ -218,6 +220,7 @@ class Rank:
             yield
         except BaseException as error:
             self._error = error
+            debug_log.debug("the script has ended with %s", type(error).__name__)
             activity = self._report(error, assignment)
         sys.stdout.flush()
         if self._watch is not None:
@@ -257,9 +260,11 @@ class Rank:
             self._error = None
             self._inbox.close()
             if self._generation is not None:
-                self._generation.close()
+                with debug_log.timed("close the generation"):
+                    self._generation.close()
                 self._generation = None
-            self._runs.undo()
+            with debug_log.timed("undo the script"):
+                self._runs.undo()
         except CannotStay as error:
             return str(error)
         except Exception as error:

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.snapshots.client import SnapshotReader
 from everstep.trainer.megatron_loop.adapter.snapshots.mimo_loaders import ReplicaLoaders
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
@@ -129,7 +130,8 @@ class Resume:
 
     def _load_once(self) -> None:
         if self._on_any_rank(["new"] * (self._loaded_into != self._state.identity)):
-            self._load()
+            with debug_log.timed("load the snapshot"):
+                self._load()
             self._checksums = checksums(self._state.restored_tensors(self._saved.tensors))
             self._loaded_into = self._state.identity
         self._load_own_state()

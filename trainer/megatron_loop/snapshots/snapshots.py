@@ -29,6 +29,7 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.snapshots.checksums import MOST_INDEX_BYTES
 from everstep.trainer.megatron_loop.base.host_copies import (
     HostCopies,
@@ -213,6 +214,7 @@ class Snapshots:
         self._interruption.check()
         if self.problem:
             return
+        debug_log.debug("snapshot of step %d: taken into buffer %d", step, slot)
         copies = HostCopies(small.tensors, self._small_stream)
         updated = current_stream().record_event()
         self._is_awaited.clear()
@@ -276,6 +278,7 @@ class Snapshots:
         """Free the snapshots before `committed` except `older`, once all ranks have that one."""
         self._sent = {step: sent for step, sent in self._sent.items() if step > committed}
         if self.are_on:
+            debug_log.debug("snapshot of step %d: committed", committed)
             # If the agent or its buddy node is gone, the next snapshot detects that.
             self._releaser.submit(self._memory.release, committed, older)
             self._releaser = self._sender
@@ -324,6 +327,7 @@ class Snapshots:
                 self._interruption.check()
                 torch._foreach_copy_(targets, sources, non_blocking=True)
             event: torch.cuda.Event = self._stream.record_event()
+        debug_log.debug("snapshot in buffer %d: copies launched, %d bytes", number, self._size)
         return event
 
     def _update_layout(self) -> None:
@@ -377,6 +381,7 @@ class Snapshots:
         proof: Future[Any] | None,
     ) -> None:
         check, entries, tensors, bulky = arrived.result()
+        debug_log.debug("snapshot of step %d: in host memory", step)
         if proof is not None:
             proof.result()
         if (parameter := check.first_not_finite()) is not None:
@@ -393,7 +398,7 @@ class Snapshots:
             tuple(bulky),
             small.save_seconds,
         )
-        with _allocating():
+        with _allocating(), debug_log.timed("snapshot of step %d: hand over to the agents", step):
             self._memory.finalize(slot, step, msgspec.msgpack.encode(index))
 
 

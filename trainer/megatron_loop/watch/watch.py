@@ -36,6 +36,7 @@ from torch import nn
 
 from everstep.elastic.faults.schema import FaultPhase
 from everstep.elastic.protocol.messages import ConnectionLost, GpuDraining, WorkerHeartbeat
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.error_causes import ErrorCause
@@ -237,6 +238,7 @@ class Watch:
             self._own_time.step_begins()
         now, generation = time.monotonic(), self._assignment.plan.generation
         self._log.begin(activity, self.step, now, generation=generation, cold=self._is_cold)
+        debug_log.debug("step %d: %s", self.step, activity)
         self._activity = activity
         if step is not None:
             self._in_step_since = now

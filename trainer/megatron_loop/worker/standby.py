@@ -27,8 +27,10 @@ from setproctitle import setproctitle
 
 import everstep
 from everstep.elastic.agent.fork_server import Changes, move_output, receive_output
-from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+from everstep.elastic.agent.processes import WorkerSpec
+from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.linux.system_calls import end_with, memfd_create
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.run_files.output import STDOUT, survive_lost_output
 from everstep.trainer.megatron_loop.adapter import own_gpu, preloading
 from everstep.trainer.megatron_loop.adapter.imports import MEGATRON_LOOP
@@ -101,6 +103,7 @@ class Standby:
         if not is_fit:
             replace(self, may_preload=False, start=start)._restart_interpreter(worker)
         gpu, order = start
+        debug_log.join(order.spec.debug_log, f"{order.spec.member} rank")
         files = (order if isinstance(order, WarmUp) else order.snapshots).changed_files
         if files != self.files:
             replace(self, files=files, start=start).run(worker)
@@ -221,7 +224,7 @@ def _receive_job(worker: Connection) -> tuple[int, str, WorkerSpec, Changes]:
     output = receive_output(worker)
     # The log must show where an import crashes or hangs.
     faulthandler.enable(output)
-    faulthandler.register(PRINT_STACKS, output)
+    allow_stack_dumps(output)
     job, spec, changes = receive(worker)
     return output, job, spec, changes
 

@@ -30,9 +30,10 @@ import psutil
 import torch
 from setproctitle import setproctitle
 
-from everstep.elastic.agent.processes import PRINT_STACKS, WorkerSpec
+from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import Fault, without_fired
+from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.linux.threads import Threads
 from everstep.elastic.protocol.messages import (
@@ -61,6 +62,7 @@ from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.updates import CheckUpdate, Update
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.link import Assigned
 from everstep.health.classify import CRASH_SIGNALS, describe_exit
@@ -144,6 +146,7 @@ class Supervisor:
         self._dying: list[Child] = []
         """The killed children, which the driver may hold for longer than heartbeats can wait."""
         self._watch: CommandWatch | None = None
+        self._is_silent_too_long = False
         self._is_rank_beating = False
         self._stand_in = StandIn(
             spec.health.heartbeat_seconds, spec.health.heartbeat_timeout_seconds
@@ -157,7 +160,7 @@ class Supervisor:
         """Handle messages and process exits until the job is over, or the node's agent is gone."""
         spec = self._spec
         adopt_orphans()
-        signal.signal(PRINT_STACKS, self._pass_signal_on)
+        debug_log.join(spec.debug_log, f"{spec.member} worker")
         first = early.standbys.pop() if early.standbys else None
         if first is not None:
             first.introduce(self._config.job, spec)
@@ -321,21 +324,25 @@ class Supervisor:
     def _decide(self, *events: restarts.Event) -> None:
         was_running, now = self._is_running, self._spec.clock.now()
         reports: list[WorkerMessage] = []
-        for effect in (it for event in events for it in self._restarts.handle(event, now)):
+        for effect in (it for event in events for it in self._handle(event, now)):
             match effect:
                 case restarts.StartRank():
                     self._start_rank(effect)
                 case restarts.StartWarmUp(command):
                     self._start_warm_up(command)
                 case restarts.StopRank(order):
+                    if self._is_silent_too_long and self._rank is not None:
+                        dump_stacks(self._rank.pid, "a command that is silent")
                     self._pause = msgspec.msgpack.encode(order)
                     self._tell_rank(self._pause)
                     if order.in_place and self._store and not self._next_store:
                         self._next_store = Child(host_store, self._connections)
                 case restarts.RestAsSpare():
                     self._tell_rank(msgspec.msgpack.encode(Assigned(None)))
-                case restarts.KillRank():
+                case restarts.KillRank(may_hang):
                     assert self._rank is not None
+                    if may_hang:
+                        dump_stacks(self._rank.pid, "a rank that is killed and may hang")
                     self._rank.kill()
                 case _:
                     reports.append(effect)
@@ -346,6 +353,11 @@ class Supervisor:
             self._end_store()
         if reports:
             self._send(*reports)
+
+    def _handle(self, event: restarts.Event, now: float) -> list[restarts.Effect]:
+        effects = self._restarts.handle(event, now)
+        debug_log.decision(event, effects)
+        return effects
 
     def _start_rank(self, start: restarts.StartRank) -> None:
         assert start.plan.snapshots is not None
@@ -363,6 +375,7 @@ class Supervisor:
         if self._has_hooks:
             self._show(Activity.REBUILD, self._assignment.plan.generation)
         else:
+            self._is_silent_too_long = False
             limits = health.stopped_timeout_seconds, health.silent_seconds
             self._watch = CommandWatch(*limits, health.heartbeat_seconds, time.monotonic())
         gpu = Gpu(self._gpu, tuple(self._faults), self._lasting_faults)
@@ -432,7 +445,10 @@ class Supervisor:
             return
         signs = self._watch.look(now, end_of_output(), stopped_processes(self._rank.pid))
         if signs is not None:
-            self._send(CommandWatched(self._assignment.plan.generation, self._spec.member, *signs))
+            report = CommandWatched(self._assignment.plan.generation, self._spec.member, *signs)
+            has_limit = self._spec.health.silence_timeout_seconds is not None
+            self._is_silent_too_long = has_limit and report.is_silent
+            self._send(report)
 
     def _check_update(self, order: CheckUpdate) -> None:
         if self._checker is not None:
@@ -499,10 +515,6 @@ class Supervisor:
             # A rank that died meanwhile is noticed by its sentinel.
             with suppress(OSError):
                 self._rank.connection.send_bytes(data)
-
-    def _pass_signal_on(self, number: int, _: object) -> None:
-        if self._rank is not None:
-            os.kill(self._rank.pid, number)
 
 
 def _take_error(record: Path) -> str:

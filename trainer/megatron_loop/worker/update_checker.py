@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import math
 import signal
 from collections.abc import Collection
 from multiprocessing.connection import Connection
 from pkgutil import resolve_name
 from typing import Final
 
+from everstep.elastic.linux.stacks import die_after
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
 from everstep.health.formatting import duration
 from everstep.trainer.config.run import RunConfig
@@ -30,8 +30,7 @@ class UpdateChecker:
         self, config: RunConfig, order: CheckUpdate, seconds: float, others: Collection[Connection]
     ) -> None:
         def main(connection: Connection) -> None:
-            signal.signal(signal.SIGALRM, signal.SIG_DFL)
-            signal.alarm(math.ceil(seconds))
+            die_after(seconds)
             connection.send(resolve_name(CHECK)(config, order))
 
         self._id, self._seconds = order.request.id, seconds

@@ -91,7 +91,7 @@ def test_the_worker_answers_once_its_rank_rests_and_keeps_the_store_until_the_pl
 def test_a_second_failure_reaches_the_rank_but_does_not_extend_its_30_seconds(worker):
     worker.handle(stop(), 0)
     assert worker.handle(stop(3), 20) == [StopRank(stop(3))]
-    assert [worker.handle(Tick(), now) for now in (29, 30)] == [[], [KillRank()]]
+    assert [worker.handle(Tick(), now) for now in (29, 30)] == [[], [KillRank(may_hang=True)]]
     assert worker.handle(Left(), 30) == []
     (answer,) = worker.handle(RankEnded(), 31)
     assert (answer.generation, answer.origin) == (3, Origin.NEW)
@@ -188,7 +188,7 @@ def test_a_failure_shortens_the_time_that_a_command_has_after_sigterm():
     worker = started(grace_seconds=30)
     assert kinds(worker.handle(stop(2, urgent=False, in_place=False), 0)) == [StopRank]
     assert kinds(worker.handle(stop(3, in_place=False), 10)) == [StopRank]
-    assert [worker.handle(Tick(), now) for now in (39, 40)] == [[], [KillRank()]]
+    assert [worker.handle(Tick(), now) for now in (39, 40)] == [[], [KillRank(may_hang=True)]]
 
 
 @pytest.mark.parametrize(
@@ -223,6 +223,10 @@ def test_an_abort_after_a_network_error_is_a_lost_connection_and_no_failure(work
     assert (answer.origin, answer.is_by_choice) == (Origin.NEW, True)
 
 
+def test_rank_that_is_killed_for_a_hang_of_the_job_dumps_its_stacks(worker):
+    assert worker.handle(stop(in_place=False, abort_all=True), 1) == [KillRank(may_hang=True)]
+
+
 def test_sigterm_kills_a_rank_without_a_handler_at_once(worker):
     assert worker.handle(stop(in_place=False, after_sigterm=True), 1) == [KillRank()]
 
@@ -232,7 +236,7 @@ def test_a_handler_of_sigterm_gets_a_limited_time(worker, end, now):
     worker.handle(HandlesSigterm(), 0)
     assert kinds(worker.handle(stop(in_place=False, after_sigterm=True), 1)) == [StopRank]
     assert not worker.is_failure(RankEnded("SIGTERM"))
-    assert worker.handle(end, now) == [KillRank()]
+    assert worker.handle(end, now) == [KillRank(may_hang=end == Tick())]
 
 
 def test_hung_storage_extends_a_pause_and_a_start_in_place(worker):
@@ -248,6 +252,6 @@ def test_rank_that_storage_keeps_from_leaving_is_replaced_without_blame(worker):
     worker.handle(stop(), 0)
     worker.handle(GpuDraining(is_busy=True), 1)
     worker.handle(StorageHolds(), 20)
-    assert worker.handle(Tick(), 30) == [KillRank()]
+    assert worker.handle(Tick(), 30) == [KillRank(may_hang=True)]
     (answer,) = worker.handle(RankEnded(), 31)
     assert answer.is_by_choice and not answer.is_gpu_busy

@@ -1,0 +1,104 @@
+"""A process that is killed at a deadline leaves its stacks."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+
+import pytest
+
+from everstep.elastic.linux import stacks
+from everstep.elastic.run_files.script_output import Repeats
+from everstep.health.events import DeviceId
+from everstep.health.probes.process import HUNG_WORKER, read_exit
+
+PROGRAM = """
+import ctypes, os, signal, threading
+from everstep.elastic.linux import stacks
+
+def waits():
+    threading.Event().wait()
+
+def holds_the_gil():
+    libc = ctypes.PyDLL(None)
+    mutex = ctypes.create_string_buffer(64)
+    libc.pthread_mutex_lock(mutex)
+    os.write(1, b"ready")
+    libc.pthread_mutex_lock(mutex)
+
+stacks.allow_stack_dumps()
+threading.Thread(target=waits).start()
+{}
+holds_the_gil()
+"""
+WRAPPER = "sh", "-c", '"$@"; true', "sh"
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch):
+    monkeypatch.setattr(stacks, "MAX_SECONDS", 20.0)
+
+
+@contextmanager
+def stuck(log, line="", wrapper=()):
+    command = [*wrapper, sys.executable, "-c", PROGRAM.format(line)]
+    with (
+        log.open("ab") as file,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=file, process_group=0) as process,
+    ):
+        try:
+            assert process.stdout.read(5) == b"ready"
+            yield process, file.fileno()
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize(
+    ("line", "wrapper"),
+    [
+        ("", ()),
+        ("", WRAPPER),
+        ("os.dup2(os.open(os.devnull, os.O_WRONLY), 2)", ()),
+        ("signal.pthread_sigmask(signal.SIG_BLOCK, [stacks.PRINT_STACKS])", ()),
+    ],
+    ids=["plain", "behind a wrapper", "output redirected", "main thread deaf"],
+)
+def test_dump_has_all_threads_despite_the_gil_and_ends_early(tmp_path, line, wrapper):
+    with stuck(tmp_path / "log", line, wrapper) as (process, log):
+        began = time.monotonic()
+        stacks.dump_stacks(process.pid, "a rank", log)
+        assert time.monotonic() - began < stacks.MAX_SECONDS / 2
+
+    text = (tmp_path / "log").read_text()
+    assert "in holds_the_gil" in text and "in waits" in text
+    repeats = Repeats()
+    lines = [*text.splitlines(), "later"]
+    assert [line for line in lines if repeats.shown("log", line, 0.0)] == ["later"]
+
+
+def test_stopped_process_is_named_and_not_awaited(tmp_path):
+    with stuck(tmp_path / "log") as (process, log):
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        began = time.monotonic()
+        stacks.dump_stacks(process.pid, "a rank", log)
+        assert time.monotonic() - began < stacks.MAX_SECONDS / 2
+    assert "state T (stopped)" in (tmp_path / "log").read_text()
+
+
+def test_alarm_leaves_the_stacks_and_still_kills(tmp_path):
+    with stuck(tmp_path / "log", "stacks.die_after(100); stacks.die_after(1)") as (process, _):
+        assert process.wait(20) == -signal.SIGALRM
+    assert "in holds_the_gil" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.parametrize("whose", [HUNG_WORKER, "an earlier rank"])
+def test_failure_quotes_neither_an_earlier_rank_nor_a_ranks_child(tmp_path, whose):
+    with stuck(tmp_path / "log", "os.fork() or waits()") as (process, log):
+        stacks.dump_stacks(process.pid, whose, log)
+
+    quoted = read_exit(DeviceId(0, 0), 1, -signal.SIGKILL, tmp_path / "log").log
+    assert "holds_the_gil" in quoted[1] if whose == HUNG_WORKER else not quoted
