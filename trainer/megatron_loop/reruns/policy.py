@@ -10,6 +10,7 @@ from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, Verdict
+from everstep.trainer.numerics.backoff import CLEAR_RISE
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.policy import remedy_for
 
@@ -43,6 +44,17 @@ class Policy:
         if self.covers(reading) and (chosen := self._as_chosen(reading, can_repeat=can_repeat)):
             return chosen
         return _REPEAT if can_repeat and reading.wants_rerun else None
+
+    def in_rerun(self, reading: Reading) -> Reading:
+        """Judge a repeated step by the threshold that has caused its rerun.
+
+        Without a policy that was a large rise, which a small spike of the data does not repeat.
+        """
+        if self.settings.has_policy or reading.kind in NOT_FINITE:
+            return reading
+        if max(reading.rise) < CLEAR_RISE:
+            return reading._replace(kind=None, is_borderline=False)
+        return reading._replace(is_borderline=reading.kind is None)
 
     def after_rerun(self, found: Verdict, reading: Reading) -> Verdict:
         """Like `applied_to`, for a repeated step that has passed Megatron's own checks."""

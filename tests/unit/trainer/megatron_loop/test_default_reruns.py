@@ -147,3 +147,18 @@ def test_only_a_policy_or_ruined_weights_keep_data_from_being_trained_on(
 ):
     job, found = Job(**settings), Verdict(diagnosis, Remedy.HALT, (), "")
     assert job.policy.after_rerun(found, job.read(loss, norm)).remedy == expected
+
+
+@pytest.mark.parametrize(
+    ("settings", "norm", "expected"),
+    [
+        ({}, 1.5, (None, False)),
+        ({}, 4.9, ("grad_norm", False)),
+        ({"threshold": 1e9}, 4.9, (None, True)),
+        ({"on_correct_result": "continue"}, 1.5, ("grad_norm", False)),
+    ],
+)
+def test_a_rerun_is_judged_by_the_threshold_that_caused_it(settings, norm, expected):
+    job = Job(**settings)
+    reading = job.policy.in_rerun(job.read(norm=norm))
+    assert (reading.kind, reading.is_borderline) == expected
