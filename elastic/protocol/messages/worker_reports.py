@@ -8,7 +8,7 @@ from enum import StrEnum
 import msgspec
 
 from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.messages.requests import Relaunch
 from everstep.elastic.protocol.own_files import OwnFiles
@@ -559,6 +559,8 @@ class Anomaly(msgspec.Struct, frozen=True, tag="Anomaly", array_like=True):
     """On Megatron's loop, whether the ranks are waiting to be killed, whatever the remedy is."""
     is_between_snapshots: bool = False
     """Whether a rerun on Megatron's loop must first repeat earlier steps."""
+    seen: WrongRun | None = None
+    """On Megatron's loop, the run that led to this report, unless its result was normal."""
 
     @property
     def id(self) -> str:
