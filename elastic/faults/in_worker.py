@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from math import nan
+from random import Random
 from typing import Final
 
 from everstep.elastic.faults.schema import (
@@ -54,6 +55,25 @@ ENDINGS: Final = (
 
 class InjectedFault(RuntimeError):
     """The exception that a fault of the kind ``raise`` raises."""
+
+
+class Draws:
+    """Decides which microbatches the faults with a probability spoil in one plan.
+
+    The draws depend on the plan's `generation` and not on the step, so that a rerun gets new ones.
+    They have their own generators, which neither the script nor a snapshot knows.
+    """
+
+    def __init__(self, generation: int) -> None:
+        self._generation = generation
+        self._generators: dict[int, Random] = {}
+
+    def strikes(self, fault: Fault) -> bool:
+        """Return whether `fault` spoils the next microbatch. Without a probability, it does."""
+        if fault.id not in self._generators:
+            seed = fault.argument("seed") or 0
+            self._generators[fault.id] = Random(f"{seed} {fault.id} {self._generation}")
+        return self._generators[fault.id].random() < (fault.argument("probability") or 1.0)
 
 
 class FaultHook:
@@ -188,7 +208,12 @@ class FaultHook:
         )
 
     def take(
-        self, kinds: Collection[FaultInjection], coordinate: Coordinate, step: int, now: float
+        self,
+        kinds: Collection[FaultInjection],
+        coordinate: Coordinate,
+        step: int,
+        now: float,
+        fits: Callable[[Fault], bool] = lambda _: True,
     ) -> Fault | None:
         """Return a fault of one of these `kinds` that is due now, for the caller to inject.
 
@@ -202,6 +227,7 @@ class FaultHook:
                 fault.kind in kinds
                 and fault.at_step in (None, step)
                 and self._is_target(fault, coordinate)
+                and fits(fault)
             ),
         )
 

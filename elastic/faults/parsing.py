@@ -22,6 +22,7 @@ from everstep.elastic.config.yaml_file import closest, shown, shown_key
 from everstep.elastic.faults.schema import (
     COMPONENT_KINDS,
     DAMAGES,
+    MICROBATCH_ARGUMENTS,
     NAMES,
     NUMERICAL_FAULTS,
     PRODUCT,
@@ -39,6 +40,7 @@ from everstep.elastic.faults.schema import (
     SampleTarget,
     SaveMoment,
     SlotTarget,
+    Whole,
     or_explain,
 )
 
@@ -81,11 +83,23 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
         ]
     ),
     "during": _text("|".join(SaveMoment), f"must be one of {', '.join(SaveMoment)}"),
-    "factor": TypeAdapter(Annotated[Number, Field(gt=0), or_explain("must be a number above 0")]),
+    "factor": TypeAdapter(
+        Annotated[
+            float,
+            Strict(),
+            Field(gt=0, le=1e30),
+            or_explain("must be a number above 0, and at most 1e30"),
+        ]
+    ),
     "slow.factor": TypeAdapter(
         Annotated[Number, Field(gt=1), or_explain("must be a number above 1")]
     ),
     "persistent": TypeAdapter(Annotated[bool, or_explain("must be true or false")]),
+    "probability": TypeAdapter(
+        Annotated[Number, Field(gt=0, le=1), or_explain("must be a number above 0, and at most 1")]
+    ),
+    "seed": TypeAdapter(Whole),
+    "gradients_only": TypeAdapter(Annotated[bool, or_explain("must be true or false")]),
     "state": _text("|".join(IN_MEMORY), f"must be one of {', '.join(IN_MEMORY)}"),
     "bit": TypeAdapter(
         Annotated[int, Strict(), Field(ge=0, le=31), or_explain("must be a bit index from 0 to 31")]
@@ -294,6 +308,12 @@ def _check_numerical_faults(fault: Fault) -> None:
             "heal_at_step: This fault removes no GPU, so there is nothing to heal. Omit the field, "
             "or target a GPU with args: {persistent: true}."
         )
+    if fault.argument("probability") and fault.argument("persistent") is False:
+        raise FaultsError(
+            "args.persistent: A fault with a probability lasts until it is healed. Omit persistent."
+        )
+    if fault.argument("seed") is not None and not fault.argument("probability"):
+        raise FaultsError("args.seed: This fault is not random. Add probability, or omit the seed.")
 
 
 def _check_hardware(fault: Fault) -> None:
@@ -359,7 +379,7 @@ def _arguments_of(fault: Fault) -> tuple[str, ...]:
         case FaultInjection.BITFLIP, SlotTarget():
             return "state", "bit"
         case kind, SampleTarget() if kind in NUMERICAL_FAULTS:
-            return tuple(name for name in row.arguments if name != "persistent")
+            return tuple(name for name in row.arguments if name == "factor")
         case _ if fault.targets_writer and fault.kind not in (*_FILE_FAULTS, *NUMERICAL_FAULTS):
             return ("during",)
         case (FaultInjection.SIGSTOP, ComponentTarget()) | (
@@ -406,10 +426,10 @@ KINDS: Final[Mapping[FaultInjection, Kind]] = {
     FaultInjection.DISK_UNREADABLE: Kind(_check_storage_fault),
     FaultInjection.TORN_FILE: Kind(_check_bytes, ("file", "tensor")),
     FaultInjection.BITFLIP: Kind(_check_bytes, ("file", "tensor")),
-    FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, ("persistent",)),
+    FaultInjection.NAN_LOSS: Kind(_check_numerical_faults, ("persistent", *MICROBATCH_ARGUMENTS)),
     FaultInjection.SPIKE: Kind(
         _check_numerical_faults,
-        ("factor", "persistent"),
+        ("factor", "persistent", *MICROBATCH_ARGUMENTS),
         "The kind spike needs a factor for the loss and the gradients. Add args: {factor: 100}.",
     ),
     FaultInjection.XID: Kind(

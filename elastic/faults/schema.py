@@ -164,13 +164,16 @@ class FaultInjection(StrEnum):
     `torn_file`."""
     NAN_LOSS = "nan_loss"
     """One forward pass of the target GPU returns NaN, before the script's loss function. With
-    `persistent: true`, every forward pass does so until the GPU is removed.
+    `persistent: true`, every forward pass does so until the GPU is removed, and with
+    `probability: 0.01`, one microbatch in a hundred does. `seed` chooses other draws. With
+    `gradients_only: true`, the loss stays right, and the backward pass goes wrong instead.
 
-    On the frozen loop, the target can be `samples`, which then cause a NaN on any GPU."""
+    On the frozen loop, the target can be `samples`, which then cause a NaN on any GPU.
+    `probability`, `seed` and `gradients_only` are rejected, also for `spike`."""
     SPIKE = "spike"
     """The output of the target GPU's forward pass is multiplied by the required argument `factor`,
-    such as 100, before the script's loss function. With `persistent: true`, this repeats until the
-    GPU is removed.
+    such as 100, before the script's loss function. The other arguments are those of `nan_loss`, so
+    `factor: 1e12` with `gradients_only: true` gives a huge gradient norm and a normal loss.
 
     On the frozen loop, the gradients and the reported loss of the target GPU or samples are
     multiplied."""
@@ -214,6 +217,8 @@ DAMAGES: Final = (FaultInjection.TORN_FILE, FaultInjection.BITFLIP)
 """The fault kinds that corrupt the stored bytes of a checkpoint."""
 NUMERICAL_FAULTS: Final = (FaultInjection.NAN_LOSS, FaultInjection.SPIKE)
 """The fault kinds that corrupt the loss and the gradients of a GPU or of some samples."""
+MICROBATCH_ARGUMENTS: Final = ("probability", "seed", "gradients_only")
+"""The arguments of these kinds that only Megatron's loop has."""
 HARDWARE_FAULTS: Final = (
     FaultInjection.XID,
     FaultInjection.ECC,
@@ -398,8 +403,8 @@ class Fault:
 
     @property
     def is_persistent(self) -> bool:
-        """Whether the GPU keeps computing wrong results until it is removed."""
-        return bool(self.argument("persistent"))
+        """Whether the GPU keeps computing wrong results, always or now and then, until removed."""
+        return bool(self.argument("persistent") or self.argument("probability"))
 
     @property
     def lasts(self) -> bool:

@@ -81,8 +81,8 @@ def inject(
         list[str] | None,
         typer.Option(
             metavar="KEY=VALUE",
-            help="An argument of the fault, such as factor=1.3 or code=95. You can repeat this "
-            "option.",
+            help="An argument of the fault, such as factor=1.3, code=95, or probability=0.01 for "
+            "a nan_loss or spike in that share of the microbatches. You can repeat this option.",
         ),
     ] = None,
     yes: Yes = False,

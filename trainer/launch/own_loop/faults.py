@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.faults.campaign import KINDS, CampaignRules
-from everstep.elastic.faults.schema import Fault, FaultPhase, SaveMoment
+from everstep.elastic.faults.schema import MICROBATCH_ARGUMENTS, Fault, FaultPhase, SaveMoment
 
 CAMPAIGN = CampaignRules(KINDS, compares_weights=True)
 
@@ -25,6 +25,9 @@ def unsupported(
         yield "phase: Only Megatron's loop has the phase evaluation. Use forward."
     if fault.text("during") == SaveMoment.FINALIZED:
         yield "args.during: Only Megatron's loop has sealed. Use staging, writing or sealing."
+    for name in MICROBATCH_ARGUMENTS:
+        if fault.argument(name) is not None:
+            yield f"args.{name}: Only Megatron's loop has this argument. Omit it."
     yield from _without_saves(fault, checkpoint)
     yield from _without_ep_group(fault, parallel)
 

@@ -8,13 +8,13 @@ later plan.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 
-from everstep.elastic.faults.in_worker import FaultHook
+from everstep.elastic.faults.in_worker import Draws, FaultHook
 from everstep.elastic.faults.injection import injected
 from everstep.elastic.faults.schema import (
     NUMERICAL_FAULTS,
@@ -48,6 +48,7 @@ class RankFaults:
         started_at = assignment.spec.started_at
         self._hook = FaultHook(gpu.faults, assignment.node, started_at, self._announce)
         self._lasting = list(gpu.lasting_faults)
+        self._draws = Draws(assignment.plan.generation)
         self._storage.start(gpu.faults)
 
     def receive(self, message: Received) -> None:
@@ -88,7 +89,7 @@ class RankFaults:
 
     def slowed(self, step: int, work: Callable[[], Any]) -> Any:
         """Run `work`, and then keep the GPU busy for the extra time that a slow GPU would need."""
-        fault = self._lasts(step, FaultInjection.SLOW)
+        fault = next(self._lasts(step, FaultInjection.SLOW), None)
         if fault is None or torch.cuda.is_current_stream_capturing():
             return work()
         self._cycles = self._cycles or cycles_per_millisecond()
@@ -108,8 +109,27 @@ class RankFaults:
 
     def output_factor(self, step: int) -> float:
         """Return the factor by which an injected fault scales the next forward pass's output."""
-        fault = self._lasts(step, *NUMERICAL_FAULTS) or self._take(step, *NUMERICAL_FAULTS)
-        return 1.0 if fault is None else fault.argument("factor") or math.nan
+        return self._factor(step, lambda fault: not fault.argument("gradients_only"))
+
+    def gradient_factor(self, step: int) -> float:
+        """Return the factor by which an injected fault scales only the gradient of that output."""
+        return self._factor(step, lambda fault: bool(fault.argument("gradients_only")))
+
+    def _factor(self, step: int, fits: Callable[[Fault], bool]) -> float:
+        lasting = self._lasts(step, *NUMERICAL_FAULTS)
+        fault = next((it for it in lasting if fits(it) and self._strikes(it)), None)
+        if fault is None:
+            place = self._assignment.place
+            fault = self._hook.take(NUMERICAL_FAULTS, place, step, self._now(), fits)
+            if fault is None or not self._strikes(fault):
+                return 1.0
+        return fault.argument("factor") or math.nan
+
+    def _strikes(self, fault: Fault) -> bool:
+        # A CUDA graph would repeat one draw in every replay.
+        if fault.argument("probability") and torch.cuda.is_current_stream_capturing():
+            return False
+        return self._draws.strikes(fault)
 
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
         """Inject a bit flip into the first master weight, if one is scheduled for `step`."""
@@ -124,11 +144,10 @@ class RankFaults:
             return None
         return self._hook.take(kinds, self._assignment.place, step, self._now())
 
-    def _lasts(self, step: int, *kinds: FaultInjection) -> Fault | None:
+    def _lasts(self, step: int, *kinds: FaultInjection) -> Iterator[Fault]:
         for fault in self._lasting:
             if fault.kind in kinds and step < (fault.heal_at_step or math.inf):
-                return fault
-        return None
+                yield fault
 
     def _announce(self, fault: Fault, step: int, phase: FaultPhase) -> None:
         self._link.send(

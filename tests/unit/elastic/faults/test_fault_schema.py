@@ -456,6 +456,7 @@ def test_what_the_launcher_cannot_carry_out_is_refused(monkeypatch: pytest.Monke
     [
         (GOOD | {"phase": "evaluation"}, False, "Only Megatron's loop has the phase evaluation"),
         (GOOD | {"phase": "checkpoint", "args": {"during": "sealed"}}, False, "has sealed"),
+        (GOOD | {"kind": "nan_loss", "args": {"probability": 0.5}}, False, "has this argument"),
         (GOOD | {"phase": "gather"}, True, "Megatron's loop has no phase gather. Use forward"),
         (GOOD | {"kind": "skip_collective"}, True, "To cause a hang, use stuck"),
         (GOOD | {"kind": "bitflip", "args": {"state": "gradient"}}, True, "Use master"),

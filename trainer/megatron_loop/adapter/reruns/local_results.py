@@ -178,8 +178,8 @@ def _losses_in(reports: Any, most: int | None = None) -> list[Loss]:
 
 def _size_of(part: object) -> float:
     """Return how many numbers `part` has, or infinity if it is not safe to keep and read."""
-    if type(part) is Tensor and part.untyped_storage().nbytes() <= MOST_BYTES:
-        return part.numel()
+    if type(part) is Tensor and part.layout == torch.strided:
+        return part.numel() if part.untyped_storage().nbytes() <= MOST_BYTES else math.inf
     return 1 if isinstance(part, int | float) else math.inf
 
 

@@ -42,6 +42,9 @@ class FaultInjector(Protocol):
     def output_factor(self, step: int) -> float:
         """Return the factor by which an injected fault scales the next forward pass's output."""
 
+    def gradient_factor(self, step: int) -> float:
+        """Return the factor by which an injected fault scales only the gradient of that output."""
+
     def flip_bit(self, step: int, weights: Callable[[], Tensor]) -> None:
         """Flip a bit of the master `weights`, if a bitflip fault is due."""
 
@@ -95,10 +98,16 @@ class FaultPoints:
             self._fire(FaultPhase.FORWARD)
             output, loss = self._injector.slowed(self._step, partial(forward, *given, **named))
             # This precedes the script's loss function, which has Megatron's checks of the loss.
-            factor = self._injector.output_factor(self._step) if isinstance(output, Tensor) else 1.0
-            return output if factor == 1.0 else output * factor, loss
+            return self._spoiled(output) if isinstance(output, Tensor) else output, loss
 
         return faulty
+
+    def _spoiled(self, output: Tensor) -> Tensor:
+        backward = self._injector.gradient_factor(self._step) if output.requires_grad else 1.0
+        if backward != 1.0:
+            output.register_hook(lambda gradient: gradient * backward)
+        forward = self._injector.output_factor(self._step)
+        return output if forward == 1.0 else output * forward
 
     def _hook_backward(self, chunk: nn.Module, microbatches: int) -> None:
         """Fire injected faults halfway through the last backward pass, during the reduction."""

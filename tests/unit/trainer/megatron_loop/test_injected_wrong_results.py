@@ -1,0 +1,100 @@
+"""Injected wrong results strike once, always or by chance, in the loss or only in the gradients."""
+
+import math
+import random
+from unittest.mock import MagicMock
+
+import pytest
+import torch
+import yaml
+
+from everstep.elastic.faults.faults_file import dump_faults
+from everstep.elastic.faults.parsing import fault_of
+from everstep.elastic.faults.schema import FaultsError
+from everstep.ntp.layout.groups import Coordinate
+from everstep.trainer.megatron_loop.adapter.steps import fault_points
+from everstep.trainer.megatron_loop.base.assignment import Gpu
+from everstep.trainer.megatron_loop.watch import faults
+
+ENTRY = {"at_step": 3, "target": {"replica": 0, "slot": 0}, "kind": "spike"}
+
+
+@pytest.fixture(autouse=True)
+def without_a_job(monkeypatch):
+    monkeypatch.setattr(faults, "StorageFaults", MagicMock())
+    monkeypatch.setattr(fault_points, "library", MagicMock())
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: False)
+
+
+def spike(**args):
+    return fault_of(1, ENTRY | {"args": {"factor": 8} | args})
+
+
+def rank_with(fault, generation=1):
+    assignment = MagicMock(place=Coordinate(0, 0, 0))
+    assignment.plan.generation = generation
+    return faults.RankFaults(Gpu("0", (fault,)), assignment, MagicMock())
+
+
+def struck(rank, step=3):
+    return [number for number in range(1000) if rank.output_factor(step) != 1]
+
+
+def test_without_a_probability_a_fault_strikes_once_or_always():
+    assert struck(rank_with(spike())) == [0]
+    assert len(struck(rank_with(spike(persistent=True)))) == 1000
+
+
+def test_a_probability_holds_from_the_faults_step_until_it_is_healed():
+    entry = ENTRY | {"kind": "nan_loss", "heal_at_step": 9, "args": {"probability": 0.1}}
+    rank = rank_with(fault_of(1, entry))
+    counts = [len(struck(rank, step)) for step in (2, 3, 8, 9)]
+    assert counts == pytest.approx([0, 100, 100, 0], rel=0.3)
+
+
+def test_draws_are_seeded_but_differ_in_a_rerun_and_in_a_new_plan():
+    before = random.getstate(), torch.get_rng_state().tolist()
+    fault = spike(probability=0.1)
+    rank = rank_with(fault)
+    first = struck(rank)
+
+    assert struck(rank_with(fault)) == first
+    assert struck(rank) != first
+    assert struck(rank_with(fault, generation=2)) != first
+    assert struck(rank_with(spike(probability=0.1, seed=1))) != first
+    assert (random.getstate(), torch.get_rng_state().tolist()) == before
+
+
+def test_no_draw_is_captured_in_a_cuda_graph(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    assert not struck(rank_with(spike(probability=0.9)))
+
+
+@pytest.mark.parametrize(("gradients_only", "loss"), [(True, 2), (False, 16)])
+def test_a_fault_can_spoil_the_gradients_and_spare_the_loss(gradients_only, loss):
+    weight = torch.ones((), requires_grad=True)
+    points = fault_points.FaultPoints(rank_with(spike(gradients_only=gradients_only)), 3)
+    schedule = points.in_schedule(lambda forward_step_func: forward_step_func(), 3)
+    output, _ = schedule(forward_step_func=lambda: (2 * weight, None))
+    output.backward()
+    assert (output.item(), weight.grad.item()) == (loss, 16)
+
+
+def test_the_arguments_of_a_command_line_reach_the_ranks():
+    fault = spike(factor="1e20", probability="1e-5", seed="7", gradients_only="true")
+    assert fault == spike(factor=1e20, probability=1e-5, seed=7, gradients_only=True)
+    assert fault_of(1, yaml.safe_load(dump_faults([fault]))[0]) == fault
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [
+        *(({"probability": it}, "above 0, and at most 1") for it in (0, 5, "1%", True, math.nan)),
+        *(({"factor": it}, "at most 1e30") for it in (math.inf, math.nan)),
+        ({"probability": 0.5, "persistent": False}, "Omit persistent"),
+        ({"seed": 0}, "Add probability"),
+    ],
+)
+def test_impossible_arguments_are_refused(args, message):
+    with pytest.raises(FaultsError, match=message):
+        spike(**args)
