@@ -198,6 +198,7 @@ readings:
   # With its default timeout and retries, NCCL survives about 30 s without a port.
   nic_down: {name: a network port is down, severity: fatal, scope: device, kind: nic_down, above: 0, seconds: 30}
   nic_partly_down: {name: one of several network ports is down, severity: degraded, scope: device, kind: nic_down, above: 0, seconds: 30}
+  nic_rate_lost: {name: Gb/s that a network port is below its earlier rate, severity: degraded, scope: device, kind: nic_down, above: 0, seconds: 30, repeats: 0}
   nic_flaps: {name: a network port was down for a moment, severity: transient, scope: device, kind: nic_down, rises: 1, seconds: 1}
   nic_errors: {name: network port errors, severity: degraded, scope: device, kind: nic_down, rises: 1000, seconds: 60, windows: 3}
   memory_pressure: {name: "% of the time that processes wait for memory", severity: degraded, scope: node, kind: host, above: 20, seconds: 60}

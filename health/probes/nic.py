@@ -3,7 +3,8 @@
 A GPU and its NIC share a PCIe switch, so a NIC serves the GPUs with which it has the longest common
 path from the PCIe root. NICs that serve no GPU are ignored. If they fail, the node is lost, which
 is detected elsewhere. A port that was never up counts as not connected, and one whose NIC has
-disappeared as down.
+disappeared as down. A host may have unequal NICs, so a port's rate is compared only with the
+highest that the probe has seen on that port.
 
 Azure's VMs hide the switches, so there each InfiniBand port serves all GPUs. Their Ethernet
 function serves none: the host removes it during servicing, and its traffic takes another way.
@@ -32,6 +33,8 @@ ERRORS = (
 ETHERNET_ERRORS = ("statistics/rx_errors", "statistics/tx_errors")
 FLAPS = ("counters/link_downed", "carrier_down_count", "carrier_changes")
 """The counters of a port's flaps, the best first. The last one counts each flap twice."""
+UNKNOWN_SPEEDS = (-1, 0xFFFF, 0xFFFF_FFFF)
+"""The ways in which Ethernet drivers say that they do not know a port's speed."""
 
 
 class NetworkCards:
@@ -47,6 +50,7 @@ class NetworkCards:
         # were known at that time.
         self._ports: dict[Path, tuple[DeviceId, ...]] = {}
         self._known: dict[DeviceId, str] = {}
+        self._best_gbps: dict[Path, float] = {}
 
     def fileno(self) -> int | None:
         """Return None, because this probe is polled."""
@@ -70,8 +74,11 @@ class NetworkCards:
             counts = (_number(port / counter) for counter in FLAPS)
             flaps = next((count for count in counts if count is not None), None)
             errors = sum(_number(port / counter) or 0 for counter in (*ERRORS, *ETHERNET_ERRORS))
+            # A port that is down shows a default rate.
+            lost_gbps = self._lost_gbps(port) if is_up else 0.0
             for device in devices:
                 yield Reading("nic_errors", device, errors, name)
+                yield Reading("nic_rate_lost", device, lost_gbps, name)
                 if flaps is not None:
                     yield Reading("nic_flaps", device, flaps, name)
         for device, ports in down.items():
@@ -84,6 +91,14 @@ class NetworkCards:
 
     def close(self) -> None:
         """Do nothing, because this probe holds no resources."""
+
+    def _lost_gbps(self, port: Path) -> float:
+        """Return how far a port is below its highest rate so far, or 0 if its rate is unknown."""
+        gbps = _gbps(port)
+        if not gbps:
+            return 0.0
+        self._best_gbps[port] = max(gbps, self._best_gbps.get(port, 0.0))
+        return self._best_gbps[port] - gbps
 
     def _find(self) -> dict[Path, tuple[DeviceId, ...]]:
         sys = self._root / "sys"
@@ -139,8 +154,16 @@ def _is_up(port: Path) -> bool:
     return False
 
 
+def _gbps(port: Path) -> float | None:
+    """Read an RDMA port's rate, such as "400 Gb/sec (4X NDR)", or an interface's speed in Mb/s."""
+    if port.parent.name == "ports":
+        return _number(port / "rate")
+    speed = _number(port / "speed")
+    return None if speed is None or speed in UNKNOWN_SPEEDS else speed / 1000
+
+
 def _number(path: Path) -> float | None:
     try:
-        return float(path.read_text())
+        return float(path.read_text().partition(" ")[0])
     except (OSError, ValueError):
         return None

@@ -8,7 +8,7 @@ import pytest
 
 from everstep.elastic.config.device_rules import load_rules
 from everstep.health.events import DeviceId
-from everstep.health.hardware import HardwareHealth
+from everstep.health.hardware import QUIET_SECONDS, HardwareHealth
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.probes.nic import NetworkCards
@@ -138,6 +138,47 @@ def test_missing_card_counts_as_down_until_it_returns(
         failed |= health.failed
     assert failed == lost
     assert not health.failed | health.degraded
+
+
+def test_slow_port_degrades_its_gpu_until_the_rate_is_back(tree: Tree, cards: NetworkCards) -> None:
+    (tree.port("mlx0", "00") / "rate").write_text("100 Gb/sec (4X EDR)\n")
+    port = tree.port("mlx1", "01")
+    health = HardwareHealth(0, 1, (FIRST, SECOND), load_rules())
+    now = 0.0
+    events = []
+    for state, rate, seconds, degraded in (
+        ("4: ACTIVE", "400 Gb/sec (4X NDR)", 100, set()),
+        ("4: ACTIVE", "200 Gb/sec (2X NDR)", 20, set()),
+        ("4: ACTIVE", "400 Gb/sec (4X NDR)", 20, set()),
+        ("1: DOWN", "10 Gb/sec (4X SDR)", 20, set()),
+        ("4: ACTIVE", "100 Gb/sec (1X NDR)", 40, {SECOND}),
+        ("4: ACTIVE", "100 Gb/sec (1X NDR)", 10 * QUIET_SECONDS, {SECOND}),
+        ("4: ACTIVE", "400 Gb/sec (4X NDR)", QUIET_SECONDS + 1, set()),
+    ):
+        (port / "state").write_text(f"{state}\n")
+        (port / "rate").write_text(f"{rate}\n")
+        for _ in range(20):
+            now += seconds / 20
+            events += health.observe(cards.read(now), now)
+        assert (health.degraded, health.failed) == (degraded, set())
+    (event,) = events
+    assert "below its earlier rate (mlx1/1): 300 for 30" in str(event)
+
+
+def test_rate_of_a_port_that_is_down_does_not_count(tree: Tree, cards: NetworkCards) -> None:
+    port = tree.port("mlx0", "00")
+    for state, gbps in ("4: ACTIVE", 25), ("1: DOWN", 40), ("4: ACTIVE", 25):
+        (port / "state").write_text(f"{state}\n")
+        (port / "rate").write_text(f"{gbps} Gb/sec\n")
+        assert down(cards, "nic_rate_lost") == {FIRST: 0}
+
+
+@pytest.mark.parametrize("unknown", ["-1", "0", "65535", "4294967295", ""])
+def test_only_known_ethernet_speeds_count(tree: Tree, cards: NetworkCards, unknown: str) -> None:
+    interface = tree.interface("eth1", "01")
+    for speed, lost in ("10000", 0), ("25000", 0), (unknown, 0), ("25000", 0), ("10000", 15):
+        (interface / "speed").write_text(f"{speed}\n")
+        assert down(cards, "nic_rate_lost") == {SECOND: lost}
 
 
 def test_policy_with_a_rule_for_missing_cards_still_loads(tmp_path: Path) -> None:
