@@ -8,6 +8,7 @@ from pathlib import Path
 import yaml
 
 from everstep.elastic.metrics.job_metrics import JobMetrics
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.run_reader import RunReader
@@ -19,7 +20,7 @@ from tests.e2e.monitoring.servers import RULES
 
 RUN = Path(__file__).parents[2] / "released/1b928f8/megatron_loop/run"
 INCIDENT = {"host": "node0", "gpu": "node0/0", "iteration": "3"}
-NEEDED = "incident", "failure_timestamp", "attention", "everstep_phase", "training"
+NEEDED = "incident", "failure_timestamp", "attention", "everstep_phase", "training", "state_sec"
 
 
 def moment(has_come):
@@ -126,3 +127,24 @@ def test_the_overview_keeps_an_outcome_that_was_scraped_once_between_two_evaluat
         gives(query_of("Training"), "15m", 0, condition=status.condition),
         gives(query_of("What to do"), "15m", 1, urgency=attention.urgency, advice=attention.advice),
     )
+
+
+def test_the_goodput_alert_lasts_as_long_as_a_slowdown_through_a_change_of_leader(tmp_path):
+    """The job takes 15 s per step, except for 30 s from the end of hour 1 to that of hour 5."""
+    entries = list(RunReader(RUN).read())
+    first = next(it for it in entries if not isinstance(it, JournalEntry))
+    metrics = JobMetrics("1")
+    for entry in entries[: entries.index(first)]:
+        metrics.add(entry)
+    now = first["at"]
+    scrapes = []
+    for step, seconds in enumerate([15] * 240 + [30] * 480 + [15] * 80):
+        now += seconds
+        metrics.add({**first, "step": step, "at": now, "seconds": seconds})
+        if seconds == 30 or step % 2:
+            samples = [each for family in metrics.collect(now) for each in family.samples]
+            scrapes.append(("a" if step < 480 else "b", samples))
+    scrapes[360:362] = [("", [])] * 2
+    minutes = 'sum by (job) (count_over_time(ALERTS{alertname="EverstepGoodputLow"}[209m30s]))'
+    quiet = [{"alertname": "EverstepGoodputLow", "eval_time": at} for at in ("65m", "310m")]
+    check(tmp_path, scraped(scrapes, first["at"]), gives(minutes, "5h", 210), alerts=quiet)

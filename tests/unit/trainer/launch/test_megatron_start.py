@@ -263,6 +263,19 @@ def test_a_relaunched_job_is_still_shown_on_megatrons_loop(job):
     assert stats.loop == summarize(job.run_dir, "pretrain", "saved").get("loop") == "megatron"
 
 
+def test_the_journal_tells_which_launches_should_be_equally_fast(job):
+    def launch(arguments, *settings):
+        job.script = Script(job.script.path, tuple(arguments.split()), 8)
+        return record_restart(job.prepare(*settings).run, JobClock(HostClocks("boot"), 0.0))
+
+    first = launch("--bf16 --wandb-exp-name monday --hf-token hf_abcdefghijkl")
+    same = "--bf16 --wandb-exp-name tuesday --hf-token hf_mnopqrstuvwx"
+    assert launch(same, "health.max_restarts=9").command_digest == first.command_digest
+    assert launch(f"{same} --recompute-activations").command_digest != first.command_digest
+    job.settings["megatron"]["expert_sizes"] = [1, 2]
+    assert launch(same).is_moe and not first.is_moe
+
+
 def test_every_start_resumes_from_the_newest_checkpoint(job):
     starts = [job.controlled(iteration).plan.resume_step for iteration in (10, 20, 30, 40)]
     assert starts == [0, 10, 20, 30]
