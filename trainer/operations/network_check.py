@@ -21,7 +21,7 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import hosts_in
 from everstep.health import pair_test
 from everstep.health.formatting import counted, duration
-from everstep.health.pair_test import Pair, PairResult, PairTest
+from everstep.health.pair_test import Pair, PairResult, PairTest, PathKind
 from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 from everstep.trainer.burn_in import pair_rank
@@ -35,6 +35,7 @@ PAIR_SECONDS = 60.0
 """The time for a pair's ranks to meet, and again for their all-reduce."""
 DRIVER_SECONDS = 120.0
 PRELOAD = ("everstep.trainer.burn_in.all_reduce", "everstep.trainer.burn_in.admission", __name__)
+_WORST_FIRST = (Outcome.WRONG, Outcome.NOT_TESTED, Outcome.HEALTHY)
 
 
 class _Host(NamedTuple):
@@ -79,7 +80,8 @@ class _Rounds:
         self._hosts = hosts
         self._server = server
         self._log = log
-        self._test = PairTest(node for node, host in hosts.items() if not host.problem)
+        domains = {node: host.domain for node, host in hosts.items() if not host.problem}
+        self._test = PairTest(domains.keys(), domains)
         self._tries: dict[int, list[tuple[int, Timing]]] = {node: [] for node in hosts}
         """Each node's partners so far, and how it has fared with them."""
 
@@ -93,8 +95,6 @@ class _Rounds:
         verdict = test.verdict
         if verdict.outcome is pair_test.Outcome.OUTAGE:
             say("Most pairs failed, so suspect the switches or NCCL's settings, and not the hosts.")
-            # Results from before the outage no longer hold.
-            self._tries = {node: tries[-1:] for node, tries in self._tries.items()}
         return {node: self._judge(node, verdict) for node in self._group.present}
 
     def _run_round(self, pairs: list[Pair]) -> dict[Pair, PairResult]:
@@ -106,8 +106,8 @@ class _Rounds:
             self._tries[one].append((other, timing))
             self._tries[other].append((one, timing))
             if timing.has_run:
-                kind = _kind(self._hosts[one], self._hosts[other])
-                results[one, other] = PairResult(timing.seconds, timing.error, kind)
+                gpus = self._hosts[one].gpus + self._hosts[other].gpus
+                results[one, other] = PairResult(timing.seconds, timing.error, gpus)
         return results
 
     def _run_ranks(self, pair: Pair) -> Timing:
@@ -138,12 +138,29 @@ class _Rounds:
     def _judge(self, node: int, verdict: pair_test.Verdict) -> tuple[Outcome, str]:
         if not self._tries[node]:
             return Outcome.NOT_TESTED, self._hosts[node].problem or "it had no partner"
-        # A node is as good as it is with its best partner.
-        partner, best = min(self._tries[node], key=lambda it: _badness(it[1]))
-        with_partner = f"with {self._hosts[partner].name}"
+        found = [self._judge_path(node, path, verdict) for path in self._test.paths_of(node)]
+        outcome = min((outcome for outcome, _ in found), key=_WORST_FIRST.index)
         if node in verdict.bad_nodes:
-            outcome = Outcome.WRONG if best.error else Outcome.SLOW
+            outcome = Outcome.WRONG if outcome is Outcome.WRONG else Outcome.SLOW
             return outcome, f"with two partners: {verdict.bad_nodes[node]}"
+        return outcome, "; ".join(detail for _, detail in found)
+
+    def _judge_path(
+        self, node: int, path: PathKind, verdict: pair_test.Verdict
+    ) -> tuple[Outcome, str]:
+        tries = [it for it in self._tries[node] if self._test.path_between(node, it[0]) is path]
+        if verdict.outcome is pair_test.Outcome.OUTAGE:
+            # Results from before the outage no longer hold.
+            tries = tries[-1:]
+        if node not in verdict.bad_nodes:
+            tries = [(to, it) for to, it in tries if not (it.error and to in verdict.bad_nodes)]
+        if not tries:
+            return Outcome.NOT_TESTED, f"it had no healthy partner over {path}"
+        # A node is as good as it is with its best partner.
+        partner, best = min(tries, key=lambda it: _badness(it[1]))
+        with_partner = f"with {self._hosts[partner].name}"
+        if path is PathKind.NVLINK:
+            with_partner += " over NVLink"
         if not best.has_run:
             return Outcome.NOT_TESTED, f"{with_partner}: {best.error}"
         if best.error:
@@ -159,11 +176,6 @@ def _worst(timings: Iterable[Timing]) -> Timing:
 def _badness(timing: Timing) -> tuple[bool, int, float]:
     # Of two errors, the longer is NCCL's own, and the shorter the timeout of a peer.
     return not timing.has_run, len(timing.error), timing.seconds
-
-
-def _kind(one: _Host, other: _Host) -> tuple[int, bool]:
-    """Return what a pair's speed depends on: its size, and whether NVLink connects it."""
-    return one.gpus + other.gpus, bool(one.domain) and one.domain == other.domain
 
 
 def _look(server: ForkServer, log: Path, name: str) -> _Host:

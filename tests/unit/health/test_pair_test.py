@@ -9,8 +9,8 @@ BROKEN = PairResult(error="timeout")
 SLOW = PairResult(10.0)
 
 
-def run(nodes, result_of):
-    test = PairTest(range(nodes))
+def run(nodes, result_of, domains=None):
+    test = PairTest(range(nodes), domains)
     while test.pairs:
         busy = [node for pair in test.pairs for node in pair]
         assert len(busy) == len(set(busy))
@@ -67,3 +67,46 @@ def test_a_node_on_which_the_test_cannot_run_is_not_named():
 def test_a_node_with_fewer_gpus_may_be_slower():
     test = run(8, lambda pair, _: PairResult(10.0, kind=9) if 3 in pair else GOOD)
     assert test.verdict.outcome is Outcome.PASSED
+
+
+def in_racks(racks, fails, fault=BROKEN):
+    """`racks` has a letter for each node, and `fails` gets a pair and whether it is on NVLink."""
+
+    def result_of(pair, _):
+        is_on_nvlink = len({racks[node] for node in pair}) == 1
+        if fails(pair, is_on_nvlink):
+            return fault
+        return PairResult(0.1) if is_on_nvlink else GOOD
+
+    return run(len(racks), result_of, dict(enumerate(racks))).verdict
+
+
+@pytest.mark.parametrize("fault", [BROKEN, SLOW])
+@pytest.mark.parametrize("of_nvlink", [False, True])
+@pytest.mark.parametrize("racks", ["a" * 16 + "b" * 16, "ab" * 5, "a" * 18 + "b" * 7, "abc" * 4])
+def test_a_pass_clears_only_its_own_kind_of_path(racks, of_nvlink, fault):
+    assert in_racks(racks, lambda *_: False).outcome is Outcome.PASSED
+    for bad in range(len(racks)):
+        verdict = in_racks(racks, lambda pair, on, bad=bad: bad in pair and on == of_nvlink, fault)
+        assert verdict.bad_nodes.keys() == {bad}
+        assert bad not in verdict.passed
+
+
+@pytest.mark.parametrize("racks", ["aaaa", "aab", "aabb", "aaab", "aabc", "aaabbb", "a" * 18 + "b"])
+def test_a_node_that_reaches_nobody_is_named_in_racks_of_any_size(racks):
+    for bad in range(len(racks)):
+        assert in_racks(racks, lambda pair, _, bad=bad: bad in pair).bad_nodes.keys() == {bad}
+
+
+def test_nodes_that_got_no_partner_in_another_rack_have_not_passed():
+    verdict = in_racks("a" * 18 + "b", lambda *_: False)
+    assert (verdict.outcome, len(verdict.passed)) == (Outcome.INCONCLUSIVE, 5)
+
+
+def test_working_nvlink_does_not_hide_an_outage_of_the_network():
+    assert in_racks("aaaabbbbc", lambda _, on_nvlink: not on_nvlink).outcome is Outcome.OUTAGE
+
+
+def test_a_rack_without_nvlink_is_no_outage():
+    verdict = in_racks("aaaabbbb", lambda pair, _: max(pair) < 4)
+    assert (verdict.outcome, verdict.passed) == (Outcome.INCONCLUSIVE, {4, 5, 6, 7})

@@ -34,7 +34,8 @@ class PairTests:
             if device not in leaving:
                 self._workers[device.node].append(member)
         self._agents = dict(members.agents)
-        self._test = PairTest(self._workers if len(self._workers) >= MIN_NODES else ())
+        domains = {node: agent.fabric for node, agent in self._agents.items()}
+        self._test = PairTest(self._workers if len(self._workers) >= MIN_NODES else (), domains)
         self._ordered_at: float | None = None
         self._answers: dict[Member, PairTested] = {}
 
@@ -107,9 +108,8 @@ class PairTests:
         has_run = self._has_ended(pair) and all(answer.has_run for answer in answers)
         if not has_run or self._has_lost_worker(pair):
             return None
-        one, other = (self._agents[node].fabric for node in pair)
         return PairResult(
             seconds=max(answer.seconds for answer in answers),
             error=next((answer.error for answer in answers if answer.error), ""),
-            kind=(len(answers), bool(one) and one == other),
+            kind=len(answers),
         )

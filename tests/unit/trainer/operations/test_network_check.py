@@ -17,15 +17,18 @@ BROKEN = Timing(error="ncclRemoteError")
 def outcomes(monkeypatch):
     """Runs the check, and returns the outcomes other than `well`, by host."""
 
-    def run(nodes, troubles, busy=None, absent=0):
+    def run(nodes, troubles, busy=None, absent=0, per_rack=1):
         def look(_server, _log, name):
-            return network_check._Host(name, 8, problem="in use" if name == busy else "")
+            rack = f"rack{int(name.removeprefix('gpu')) // per_rack}"
+            return network_check._Host(name, 8, rack, problem="in use" if name == busy else "")
 
         def check(node):
             allocation = Allocation("job", nodes, node, f"gpu{node}", None, "127.0.0.1")
             return network_check.check_network(allocation, port, print)
 
-        def run_ranks(rounds, _pair):
+        def run_ranks(rounds, pair):
+            if pair[0] // per_rack == pair[1] // per_rack:
+                return Timing(0.001)
             return troubles.get(rounds._group.node, Timing(0.01))
 
         port = reserved_port("127.0.0.1")
@@ -54,6 +57,11 @@ def outcomes(monkeypatch):
 )
 def test_the_hosts_at_fault_are_named(outcomes, nodes, troubles, expected):
     assert outcomes(nodes, troubles) == expected
+
+
+@pytest.mark.parametrize(("trouble", "outcome"), [(BROKEN, "wrong"), (Timing(1.0), "slow")])
+def test_a_pass_over_nvlink_does_not_hide_a_bad_adapter(outcomes, trouble, outcome):
+    assert outcomes(8, {1: trouble}, per_rack=4) == {"gpu1": outcome}
 
 
 def test_an_outage_fails_and_points_to_the_switches(outcomes, capsys):
