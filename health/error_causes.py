@@ -24,7 +24,7 @@ class ErrorCause(StrEnum):
     """A typo or a vanished mount. That includes denied access and unspecific OSErrors."""
     STORAGE = "storage"
     CONNECTION = "connection"
-    """A collective's timeout, or a broken connection of gloo, a store or an agent."""
+    """A collective's timeout, or a broken connection of gloo, NVLink, a store or an agent."""
     NCCL = "nccl"
     """NCCL has returned an error, because of a lost peer, a failed link or its setup."""
     MEMORY = "memory"
@@ -47,6 +47,9 @@ OF_NCCL: Final = re.compile(
 NCCL_RESULT: Final = re.compile(r"nccl\w+Error|NCCL [Ee]rror")
 NCCL_MISUSE: Final = re.compile("ncclInvalid(Usage|Argument)|no socket interface found")
 _NCCL_REASON: Final = re.compile(r"Last (?:error:\n|Error: )(.+)")
+OF_PEER_MEMORY: Final = re.compile("Invalid access of peer GPU memory|cudaErrorContained")
+"""CUDA's error 226. Healthy GPUs get it when a neighbor's rank dies in an NVLS collective, so like
+any broken connection it does not say who is at fault."""
 _OF_CONNECTION: Final = re.compile(
     "gloo(?s:.*)(Connection (closed|reset|refused)|Timed out|Broken pipe)|Dist(Network|Store)Error"
     "|NCCL communicator was aborted|NCCL operation timed out|collective operation timeout"
@@ -93,14 +96,14 @@ OF_DEVICE: Final = re.compile(
 OF_ALLOCATION: Final = re.compile("MemoryError|can't allocate memory|Cuda failure.*out of memory")
 """The errors that a list of the process's largest tensors helps to explain."""
 _OF_MEMORY: Final = re.compile("MemoryError|out of memory|_ALLOC_FAILED|bad_alloc")
-_OF_HARDWARE: Final = re.compile(r"\b(ECC|NVLink|Xid)\b", re.IGNORECASE)
+_OF_HARDWARE: Final = re.compile(r"\b(ECC|uncorrectable NVLink|Xid)\b", re.IGNORECASE)
 
 
 def cause_in(text: str) -> ErrorCause:
     """Return whether an error's text points to the network, to storage, or else to the script."""
     if OF_NCCL.search(text):
         return ErrorCause.NCCL
-    if _OF_CONNECTION.search(text):
+    if _OF_CONNECTION.search(text) or OF_PEER_MEMORY.search(text):
         return ErrorCause.CONNECTION
     if _OF_STORAGE.search(text):
         return ErrorCause.STORAGE

@@ -7,10 +7,11 @@ change.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
 
-from everstep.health.events import DeviceId, Scope
+from everstep.health.events import DeviceId, Scope, Severity
 from everstep.health.rules import Section
 
 
@@ -72,6 +73,12 @@ def is_bad_access(signal: HardwareSignal) -> bool:
         and signal.section is Section.XID
         and signal.code in (13, 31, 43)
     )
+
+
+def may_be_from_neighbor(labels: Collection[str], severity: str) -> bool:
+    """Return whether a failure has only signals that a dying rank causes on healthy hardware."""
+    harmless = {"XID 45", "XID 94", "XID 137", "XID 145", "SXid nonfatal"}
+    return severity == Severity.TRANSIENT and bool(labels) and harmless.issuperset(labels)
 
 
 class ProbeState(StrEnum):

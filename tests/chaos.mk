@@ -130,7 +130,7 @@ test-add-ons: conda-setup
 	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
 		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py \
-		test_root_causes.py)
+		test_root_causes.py test_dying_neighbors.py)
 
 test-newest-versions: conda-setup
 	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)

@@ -17,7 +17,8 @@ error (`attempt_failed` in the journal), and not by the aborts and lost connecti
 table uses these terms:
 
 - Errors are *the same* if they differ only in numbers. Kills, lost nodes, injected faults and
-  errors that name ECC, NVLink or an XID never are, because the job has not caused them.
+  errors that name ECC, an uncorrectable NVLink error or an XID never are, because the job has not
+  caused them.
 - A job *keeps failing* if the same error comes twice in one iteration, or three times with at most
   {FEW_STEPS} iterations in between. Up to {MEMORY_STEPS} may lie in between if an exception comes
   equally many iterations after each start, as from the capture of a CUDA graph. It also keeps

@@ -9,7 +9,7 @@ from typing import Protocol
 from everstep.elastic.protocol.attempts import ErrorKind
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.messages import ConnectionLost, Failed
-from everstep.health.error_causes import ErrorCause, cause_of_crash
+from everstep.health.error_causes import OF_PEER_MEMORY, ErrorCause, cause_of_crash
 from everstep.health.events import FaultKind, Severity
 
 _CRASH_KINDS = {
@@ -68,6 +68,11 @@ def may_be_software(failed: Failed) -> bool:
     """Return whether a worker crashed or hung, without an injected fault or a hardware error."""
     is_killed_for_hang = failed.fault is None and failed.failure.kind is FaultKind.HANG
     return is_killed_for_hang or kind_of(failed) is not None
+
+
+def is_victim(failed: Failed) -> bool:
+    """Return whether a worker died of CUDA's error 226, and no probe has faulted its GPU."""
+    return kind_of(failed) is not None and bool(OF_PEER_MEMORY.search(failed.failure.crash))
 
 
 def without_numbers(error: str) -> str:

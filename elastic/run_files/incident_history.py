@@ -46,8 +46,10 @@ from everstep.elastic.protocol.journal.recovery import (
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.incident import SAVE, Incident
+from everstep.health.error_causes import OF_PEER_MEMORY
 from everstep.health.events import FaultKind, Severity
 from everstep.health.formatting import gist, step_name
+from everstep.health.signals import may_be_from_neighbor
 
 Sign = (
     FailureEntry
@@ -332,6 +334,10 @@ def _log_of(member: str | None) -> str | None:
 
 def _weight_of(sign: Sign) -> _Weight:
     match sign:
+        case FailureEntry() if may_be_from_neighbor(sign.signals or (), sign.severity):
+            return _Weight.SYMPTOM
+        case FailureEntry() if OF_PEER_MEMORY.search(sign.evidence):
+            return _Weight.SYMPTOM
         case FailureEntry() if sign.kind not in OF_PROCESSES:
             return _Weight.FATAL_HARDWARE if sign.severity == Severity.FATAL else _Weight.HARDWARE
         case AttemptFailedEntry(kind=ErrorKind.CRASH | ErrorKind.HANG) | StalledEntry():
@@ -356,6 +362,10 @@ def _is_same(case: _Case, new: _Case) -> bool:
         return True
     if not (old.stopped_training or found.stopped_training or found.kind == SAVE):
         return found.kind == old.kind and abs(found.at - old.at) < TOGETHER_SECONDS
+    warning, stop = (new, case) if old.stopped_training else (case, new)
+    if warning.weight is _Weight.SYMPTOM and _has_stopped(stop, warning.generation):
+        # The driver logs XIDs for the neighbors of a rank that dies.
+        return abs(found.at - old.at) < TOGETHER_SECONDS
     # A lost node has an entry for each of its workers, including the idle ones.
     is_of_node = found.kind == old.kind == FaultKind.NODE_LOST and found.device == old.device
     return is_of_node and case.generation == new.generation

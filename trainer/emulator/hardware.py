@@ -30,6 +30,11 @@ class Hardware:
         for gpu in gpus:
             self._write(gpu, "link", f"{symptom} {self.host} {sorted(gpus)}")
 
+    def enable_nvls(self, kernel_log: Path = Path(os.devnull)) -> None:
+        """Make a rank that leaves a collective within this host ruin its peers' contexts."""
+        self.folder.mkdir(exist_ok=True)
+        (self.folder / f"{self.host}.nvls").write_text(str(kernel_log))
+
     def repair(self, gpu: int | None = None) -> None:
         """Repair a GPU and its link, or all of the host. A collective that hangs stays so."""
         for path in self.folder.glob(f"{self.host}@{'*' if gpu is None else gpu}.*"):
@@ -63,6 +68,23 @@ def link_symptom(gpu: str, peers: Collection[str]) -> str | None:
     """Return how the traffic between a GPU and its peers fails, if it does."""
     sides = {_read(f"{each}.link") for each in (gpu, *peers)}
     return min(filter(None, sides)).split()[0] if len(sides) > 1 else None
+
+
+def fault_in_nvls(gpu: str, peers: Collection[str]) -> bool:
+    """Log what the driver does when a GPU loses a peer in NVLS, or return False without NVLS."""
+    host, _, index = gpu.partition("@")
+    kernel_log = _read(f"{host}.nvls")
+    if kernel_log is None or not all(peer.startswith(f"{host}@") for peer in peers):
+        return False
+    xid = f"NVRM: Xid (PCI:0000:{int(index) + 1:02x}:00)"
+    lines = (
+        "nvidia-nvswitch0: SXid (PCI:0000:f0:00.0): 12028, Non-fatal, egress non-posted PRIV error",
+        f"{xid}: 137, TLC RX interrupt: PRIV Error",
+        f"{xid}: 94, pid={os.getpid()}, name=python, Contained: SM (0x1). RST: No, D-RST: No",
+    )
+    with Path(kernel_log).open("a") as log:
+        log.writelines(f"4,1,0,-;{line}\n" for line in lines)
+    return True
 
 
 def _read(name: str) -> str | None:

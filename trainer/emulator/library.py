@@ -20,6 +20,7 @@ _ARGUMENTS: dict[str, list[type]] = {
     "has_context set_device get_stream add_sleep": [c_int64],
     "set_stream await_stream release_stream": [c_int64, c_int64],
     "pin_memory": [c_void_p, c_int64],
+    "ruin_context": [c_char_p],
     "unpin_memory": [c_void_p],
     "waits_for": [c_int64, c_int64, c_int64],
     "hold_stream": [c_int64, c_char_p, c_void_p, c_int64, c_int64],

@@ -136,4 +136,9 @@ int64_t hold_stream(int64_t stream, const char* name, c10::TensorImpl** tensors,
 void await_stream(int64_t stream, int64_t tick) { await_turn({stream, tick}); }
 void release_stream(int64_t stream, int64_t tick) { release({stream, tick}); }
 
+void ruin_context(const char* error) {
+  Locked locked(lock);
+  if (streams.error.empty()) streams.error = error;
+}
+
 }  // extern "C"

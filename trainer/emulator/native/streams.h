@@ -138,7 +138,7 @@ inline void synchronize(const Clock& clock, bool is_traced = true) {
   std::vector<Arrival> due, later;
   {
     Locked locked(lock);
-    TORCH_CHECK(streams.error.empty(), "CUDA error: device-side assert triggered: ", streams.error);
+    TORCH_CHECK(streams.error.empty(), "CUDA error: ", streams.error);
     join(streams.host, clock);
     for (auto& each : streams.arrivals)
       (is_after(clock, each.launch) ? due : later).push_back(std::move(each));
@@ -187,7 +187,8 @@ inline void run_queued() {
     }
     run = nullptr;
     locked.lock();
-    if (streams.error.empty()) streams.error = error;
+    if (streams.error.empty() && !error.empty())
+      streams.error = "device-side assert triggered: " + error;
     queue.pop_front();
     if (queue.empty()) streams.queues.erase(ready);
   }

@@ -18,7 +18,7 @@ from torch.distributed import DistBackendError, Store
 
 from everstep.trainer.emulator import hardware, start_costs
 from everstep.trainer.emulator.driver import MEMORY
-from everstep.trainer.emulator.library import Hold
+from everstep.trainer.emulator.library import Hold, library
 from everstep.trainer.emulator.nccl.links import Interrupted, Links, Message, Mismatch
 from everstep.trainer.emulator.nccl.operations import Operation
 from everstep.trainer.emulator.reports import report
@@ -35,6 +35,8 @@ UNREACHABLE = (
     "ncclSystemError: System call (e.g. socket, malloc) or external library call failed or "
     "device error.\nLast error:\nCall to ibv_modify_qp failed with error Connection timed out"
 )
+CONTAINED = b"Invalid access of peer GPU memory over nvlink or a hardware error"
+NVLS_OPERATIONS = ("all_reduce", "all_gather", "reduce_scatter")
 
 _changed = threading.Condition()
 _busy: set[Communicator] = set()
@@ -191,6 +193,9 @@ class Communicator:
         except Mismatch as error:
             report("MISMATCH", str(error))
         except ConnectionError:
+            if operations[0].name in NVLS_OPERATIONS and self._links.fault_in_nvls():
+                library.ruin_context(CONTAINED)
+                return
             # Only a network tells NCCL that a peer is gone, and NVLink does not.
             self.has_failed = os.environ.get("NCCL_P2P_DISABLE") == "1"
         except Interrupted:
@@ -198,7 +203,7 @@ class Communicator:
         except Exception:
             traceback.print_exc()
             os.abort()
-        # A kernel cannot fail. It waits for its peer until it is aborted.
+        # Any other kernel cannot fail. It waits for its peer until it is aborted.
         self._aborted.wait()
 
 

@@ -117,6 +117,10 @@ class Links:
         peers = {self._gpus[each.peer] for each in receives}
         return hardware.link_symptom(self._gpus[self._rank], peers)
 
+    def fault_in_nvls(self) -> bool:
+        """Have the driver log a lost peer, and return whether these ranks use NVLS."""
+        return hardware.fault_in_nvls(self._gpus[self._rank], [*self._gpus.values()])
+
     def exchange(self, sends: Sequence[Message], receives: Sequence[Message]) -> list[bytearray]:
         """Send and receive all at once. Returns the bytes of each of `receives`.
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from everstep.elastic.run_files.output import STDERR
 from everstep.health.classify import CRASH_SIGNALS
-from everstep.health.error_causes import OF_BACKEND, OF_DEVICE, cause_in
+from everstep.health.error_causes import OF_BACKEND, OF_DEVICE, OF_PEER_MEMORY, cause_in
 from everstep.health.formatting import gist
 
 READ_BYTES, READ_LINES = 1 << 17, 600
@@ -57,6 +57,8 @@ def status_behind_shell(code: int) -> int:
 
 def cause_of(status: int, output: Sequence[str]) -> tuple[Cause, str]:
     """Return why a command failed, and the line of its `output` that tells most about it."""
+    if of_neighbor := _peer_memory_error(status, output):
+        return Cause.PEER, of_neighbor
     lines = [_RANK.sub("", line) for line in output if line.strip()]
     # torch prints warnings of its own after a traceback.
     error = next(filter(_EXCEPTION.match, reversed(lines)), "")
@@ -71,7 +73,9 @@ def cause_of(status: int, output: Sequence[str]) -> tuple[Cause, str]:
 
 
 def fatal_network_error(status: int, output: Sequence[str]) -> str:
-    """Return the network error that crashed a process instead of being raised, or ""."""
+    """Return the network error that a process could not survive to report, or ""."""
+    if of_neighbor := _peer_memory_error(status, output):
+        return of_neighbor
     # If a peer is lost during ncclCommSplit, the members of the new group get an error, but NCCL
     # crashes on all other ranks.
     if status == -signal.SIGSEGV and "perform_nocolor_split" in _crashed_statement(output):
@@ -80,6 +84,14 @@ def fatal_network_error(status: int, output: Sequence[str]) -> str:
     if status != -signal.SIGABRT or not cause_in(uncaught).is_of_network:
         return ""
     return gist(uncaught.partition("what():")[2].strip())
+
+
+def _peer_memory_error(status: int, output: Sequence[str]) -> str:
+    """Return CUDA's error 226, or "". It ruins the context, and so explains any later error."""
+    if status <= 0 and -status not in CRASH_SIGNALS:
+        return ""
+    errors = filter(_EXCEPTION.match, (_RANK.sub("", line) for line in output))
+    return gist(next(filter(OF_PEER_MEMORY.search, errors), ""))
 
 
 def _crashed_statement(output: Sequence[str]) -> str:

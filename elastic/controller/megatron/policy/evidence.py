@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.errors import (
     OF_SOFTWARE,
+    is_victim,
     kind_of,
     may_be_software,
     without_numbers,
@@ -38,7 +39,7 @@ from everstep.elastic.protocol.messages import (
     ScriptRaised,
     SnapshotInterval,
 )
-from everstep.health.error_causes import OF_TIMEOUT, ErrorCause, cause_in
+from everstep.health.error_causes import OF_PEER_MEMORY, OF_TIMEOUT, ErrorCause, cause_in
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.heartbeat import DEFAULT_TIMEOUT_SECONDS
 
@@ -91,6 +92,8 @@ class Evidence:
         self._devices: defaultdict[ErrorKind, set[DeviceId]] = defaultdict(set)
         self._fault_step: int | None = None
         self._has_aborted = False
+        self._overtaken: Failed | None = None
+        """The failure whose victims were reported before it."""
         self._timeout = 0.0
 
     def recall(self, failures: Collection[Failed], journaled: Journaled) -> None:
@@ -175,9 +178,16 @@ class Evidence:
 
     def record_failure(self, failed: Failed, step: int) -> None:
         """Record the failure of a worker that the plan needs."""
+        failure, kind = failed.failure, kind_of(failed)
+        if is_victim(failed):
+            # After the order to stop, everstep's own kills and aborts cause that too.
+            if not self._is_stopping:
+                self.add(Error(ErrorKind.CONNECTION, failure.crash, failure.at, failed.member))
+            return
+        if self._has_only_victims_near(failure.device):
+            self._overtaken = failed
         if self._follows_abort(failed):
             return
-        failure, kind = failed.failure, kind_of(failed)
         # A worker that was killed for not stopping did not cause the stop.
         is_late = kind is None and may_be_software(failed) and self._is_stopping
         is_of_nccl = False
@@ -190,6 +200,16 @@ class Evidence:
         text, devices = failure.crash or failure.evidence, (failure.device,)
         error = Error(kind or ErrorKind.HANG, text, failure.at, failed.member, devices)
         self.add(replace(error, is_late=is_late, is_of_nccl=is_of_nccl))
+
+    def _has_only_victims_near(self, device: DeviceId) -> bool:
+        """Return whether the best evidence so far is error 226 in this GPU's NVLink domain."""
+        first = self.first
+        if first is None or first.member is None or not OF_PEER_MEMORY.search(first.text):
+            return False
+        nodes = {device.node, first.member.device.node}
+        agents = map(self._job.members.agents.get, nodes)
+        fabrics = {agent.fabric if agent else "" for agent in agents}
+        return len(nodes) == 1 or (len(fabrics) == 1 and all(fabrics))
 
     def record_exception(self, raised: ScriptRaised, now: float, *, has_run: bool) -> list[Effect]:
         """Record a rank's exception. The journal gets each error once, with its traceback."""
@@ -238,6 +258,8 @@ class Evidence:
     # What does not count.
 
     def _follows_abort(self, failed: Failed) -> bool:
+        if failed == self._overtaken:
+            return False
         return self._has_aborted and kind_of(failed) not in (None, ErrorKind.HANG)
 
     def may_be_garbage(self, report: object) -> bool:
@@ -257,7 +279,7 @@ class Evidence:
         """Return whether a failure causes no quarantine, because it is for the table to judge."""
         if not may_be_software(failed) or not generation:
             return False
-        if kind_of(failed) in OF_SOFTWARE or self._follows_abort(failed):
+        if kind_of(failed) in OF_SOFTWARE or is_victim(failed) or self._follows_abort(failed):
             return True
         if self._timeout_for_storage(failed.failure.crash or ""):
             return True
@@ -270,5 +292,7 @@ class Evidence:
         )
 
 
-def _order(error: Error) -> tuple[bool, int, float]:
-    return error.is_late, _ROW[error.kind], error.at
+def _order(error: Error) -> tuple[bool, int, bool, float]:
+    # In a recovery in place or after an injected fault, victims have their culprit's kind.
+    is_of_victim = error.kind is not ErrorKind.CONNECTION and OF_PEER_MEMORY.search(error.text)
+    return error.is_late, _ROW[error.kind], bool(is_of_victim), error.at

@@ -1,6 +1,7 @@
 """What the status tells somebody on call about each kind of incident."""
 
 import json
+from itertools import permutations
 
 import pytest
 from journals import typed
@@ -79,6 +80,20 @@ def test_a_lost_gpu_needs_a_repair_and_the_last_replica_promises_nothing():
     )
     assert "Another lost GPU would stop training" in rows["protection"]
     assert rows["checkpoint"] == "none saved by this run"
+
+
+@pytest.mark.parametrize("same_as", [[], ["node1/1"]])
+def test_incident_names_the_rank_that_took_its_neighbor_along(same_as):
+    xid = {"id": "xid", "member": None, "signals": ["XID 137"], "same_as": same_as}
+    entries = [
+        failure(100, "node1/0"),
+        failure(100, "node1/1", evidence="Invalid access of peer GPU memory over nvlink"),
+        failure(100, "node1/1", "xid", "XID 137", **xid),
+    ]
+    for order in permutations(replace(it, severity="transient") for it in entries):
+        rows = shown(*BEGUN, *order, *recovered(102, 2))
+        assert "node1/0 failed: killed" in rows["incident"]
+        assert "earlier" not in rows
 
 
 def test_a_gpu_that_takes_its_node_is_the_only_one_to_inspect():

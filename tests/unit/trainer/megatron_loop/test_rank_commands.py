@@ -130,3 +130,13 @@ def test_only_the_split_of_another_ranks_group_excuses_a_segfault(tmp_path):
     assert "ncclCommSplit" in excuse(["Thread 0x1:", other, "Current thread 0x2:", split])
     assert not excuse(["Thread 0x1:", split, "Current thread 0x2:", other])
     assert not excuse([f"  what():  NCCL Error 6: {REMOTE}"])
+
+
+@pytest.mark.parametrize(("status", "prefix"), [(1, "[rank1]: RuntimeError:"), (-6, WATCHDOG)])
+def test_cuda_error_226_counts_as_a_lost_peer(status, prefix):
+    error = "CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error"
+    later = "RuntimeError: CUDA error: CUBLAS_STATUS_EXECUTION_FAILED"
+    output = [f"{prefix} {error}", later]
+    assert cause_of(status, output)[0] is Cause.PEER
+    assert error in fatal_network_error(status, output)
+    assert not fatal_network_error(status, [f"Set this to avoid {error}", later])
