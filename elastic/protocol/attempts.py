@@ -7,6 +7,7 @@ from enum import StrEnum
 import msgspec
 
 from everstep.elastic.protocol.bans import Ban
+from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 
@@ -56,6 +57,8 @@ class Error(msgspec.Struct, frozen=True, array_like=True):
     """These two are as in `ScriptRaised`."""
     is_in_load: bool = False
     """Whether it came while the ranks were loading a snapshot."""
+    is_rerun: bool = False
+    """Whether the ranks only stopped to rerun a step, which is no failed attempt."""
 
     @property
     def is_bug(self) -> bool:
@@ -121,14 +124,6 @@ class Decision(msgspec.Struct, frozen=True, array_like=True):
     """Whether the next plan loads the newest checkpoint instead of any snapshot."""
 
 
-class Transient(msgspec.Struct, frozen=True, array_like=True):
-    """A wrong result that its rerun did not reproduce, and the GPUs that may have computed it."""
-
-    anomaly: str
-    at: float
-    devices: tuple[DeviceId, ...]
-
-
 class NetworkFailure(msgspec.Struct, frozen=True, array_like=True):
     """A hang or a lost connection that no GPU and no test of the network has explained."""
 
@@ -162,7 +157,7 @@ class FailureRecord(msgspec.Struct, frozen=True, tag="FailureRecord", array_like
     """The bans that have recently expired. The next ban of the same subject lasts longer."""
     has_banned: bool = False
     """Whether the job has ever had a ban, so that the journal's list of them may be out of date."""
-    transients: tuple[Transient, ...] = ()
+    transients: tuple[ErrorCountedEntry, ...] = ()
     recoveries: int = 0
     """The number of recoveries that count toward health.max_recoveries."""
     generation: int = 0

@@ -37,6 +37,7 @@ from everstep.elastic.controller.job import Check, Job, JobInputs, LoopReport
 from everstep.elastic.controller.journal_entries import describe_refusal, unreadable_entry
 from everstep.elastic.controller.megatron.command_updates import CommandUpdates
 from everstep.elastic.controller.megatron.ending import MegatronEnding
+from everstep.elastic.controller.megatron.flaky_gpus import FlakyGpus
 from everstep.elastic.controller.megatron.guest_calibration import GuestCalibration
 from everstep.elastic.controller.megatron.hung_ranks import HungRanks
 from everstep.elastic.controller.megatron.hung_storage import HungStorage
@@ -149,7 +150,10 @@ class MegatronJob(Job):
         self._restrictions = Restrictions(self)
         self._retries = Retries(self, policy, self._states)
         self._rollbacks = Rollbacks(self, self._states, self._end)
-        self._results = WrongResults(self, policy, self._states, self._end, self._rollbacks)
+        self._flaky = FlakyGpus(self, policy)
+        self._results = WrongResults(
+            self, policy, self._states, self._end, self._rollbacks, self._flaky
+        )
         self._shortage = Shortage(self, self._states, self._terminations, self._end)
         self._calibration = GuestCalibration(self, self._learn_slowdown)
         self._memory = MemoryReadings(self, self._learn_memory)
@@ -300,10 +304,10 @@ class MegatronJob(Job):
         entry = GuestsRefusedEntry(generation=generation, member=str(member), reason=reason)
         return [*self.policy.store(), entry]
 
-    def _stop_for(self, finding: str, now: float) -> None:
+    def _stop_for(self, finding: str, now: float, *, is_rerun: bool = False) -> None:
         """Restart the ranks over a finding that has its own remedy, and is no failed attempt."""
         self._restart_for = self._restart_for or finding
-        self.errors.add(Error(ErrorKind.HANDLED, finding, now))
+        self.errors.add(Error(ErrorKind.HANDLED, finding, now, is_rerun=is_rerun))
 
     def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
         """Record a failure, or a warning about a GPU that may be about to fail."""
@@ -361,13 +365,15 @@ class MegatronJob(Job):
             self._fail_trial(f"{describe(anomaly, self.loop)}: {anomaly.reason}")
             return []
         if result := self.anomalies.record(anomaly):
-            result += self._results.count_transient(anomaly, now)
+            result += self._results.count(anomaly, now)
         if not result or anomaly.generation != max(self.plans):
             return result
         cause = f"{describe(anomaly, self.loop)}: {anomaly.reason}"
         if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
-            self._stop_for(cause, now)
-        result += self._results.remedy(anomaly, cause)
+            # Without snapshots, errors in ever other steps could keep the job from advancing.
+            advances = self._states.takes_snapshots or self.has_trained
+            self._stop_for(cause, now, is_rerun=anomaly.remedy is Remedy.REDO and advances)
+        result += self._results.remedy(anomaly, cause, now)
         return result + self._cut_pause_short(now)
 
     def _cut_pause_short(self, now: float) -> list[Effect]:
@@ -386,6 +392,7 @@ class MegatronJob(Job):
         self.saves.recall(journaled)
         self._pauses.recall(journaled)
         self._states.recall(journaled)
+        self._flaky.recall(journaled, now)
         result = self._rollbacks.recall(journaled)
         if not self.plans:
             return result
@@ -483,7 +490,7 @@ class MegatronJob(Job):
         """Return the planner's input, without what is banned or must stay out of a rerun."""
         situation = self._results.restricting(super().situation(now))
         situation = dataclasses.replace(situation, rollback=self._states.why_back)
-        return self._restrictions.applied_to(situation, self.policy.record.bans)
+        return self._restrictions.applied_to(situation, self._results.bans)
 
     def _findings(self) -> list[Ban]:
         """Return the bans that follow from the checks of recoveries and from a lack of memory."""
@@ -573,6 +580,8 @@ class MegatronJob(Job):
         if self.policy.is_testing:
             return result
         result += self._judge(state, now)
+        if not self.plans:
+            self._flaky.ban_again(now)
         self.shape = self.updates.switch_shape(self.shape, self._next_trial)
         if self.ending is not None and (last := self._end.without_ranks(state, now)) is not None:
             return result + last
@@ -681,6 +690,7 @@ class MegatronJob(Job):
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
         plan = self._in_place.hand_to(self._rollbacks.hand_to(plan))
         plan = self.policy.hand_to(self._with_snapshot_figures(plan, now))
+        plan = self._flaky.hand_to(plan, now)
         self._results.carry_over(plan)
         result = self.policy.store()
         result += self._publish(self._memory.hand_to(self._calibration.hand_to(plan)), now)

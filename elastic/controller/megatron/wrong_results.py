@@ -2,40 +2,39 @@
 
 The ranks name the remedy: rerun the step, skip it, roll back, or halt. A rerun passes from plan to
 plan until its step is committed or given up. `rollbacks` carries out skips and rollbacks.
-
-A NaN spreads through a TP group and along a pipeline, so the ranks that see it are only suspects.
-After too many transient errors, they are banned, which keeps them training if the job needs them.
-A GPU that alone can have computed them all is removed as faulty, if the job can spare it.
+`flaky_gpus` counts the errors that a rerun did not have.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter
+import zlib
 from collections.abc import Collection
+from functools import partial
+from typing import Final
 
-from everstep.elastic.controller.events import Effect, Send
+from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
+from everstep.elastic.controller.megatron.flaky_gpus import ON_TRIAL, FlakyGpus, groups_of
 from everstep.elastic.controller.megatron.policy.evidence import MOST_SUSPECTS
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
-from everstep.elastic.protocol.attempts import Error, ErrorKind, Transient
-from everstep.elastic.protocol.bans import Ban, Source, Subject
-from everstep.elastic.protocol.messages import (
-    Anomaly,
-    Fence,
-)
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
+from everstep.elastic.protocol.attempts import Error, ErrorKind
+from everstep.elastic.protocol.bans import Ban
+from everstep.elastic.protocol.messages import Anomaly
 from everstep.elastic.protocol.plan import PendingRerun, Plan
-from everstep.elastic.protocol.topology import Member
-from everstep.health.events import DeviceId, FaultKind
-from everstep.health.formatting import duration
+from everstep.health.events import DeviceId
 
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
+MOST_PARTS: Final = 8
+"""The number of reruns in which suspects may take turns, if the job cannot spare them all."""
+RELAPSE_STEPS: Final = 2
+"""A GPU that fails within so many steps of its return has not just met another bad sample."""
 
 
 class WrongResults:
@@ -48,9 +47,11 @@ class WrongResults:
         states: MegatronStates,
         end: MegatronEnding,
         rollbacks: Rollbacks,
+        flaky: FlakyGpus,
     ) -> None:
         self._job, self._states, self._end, self._rollbacks = job, states, end, rollbacks
         self._policy = policy
+        self._flaky = flaky
         self._is_rerunning = False
         self.outcome = "halted"
         """How the job ends if the failure policy halts it after the latest plan."""
@@ -76,25 +77,16 @@ class WrongResults:
         if (rerun := self._job.pending_reruns.open or self._rerun) is None:
             return ""
         is_spike = rerun.kind in (AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
-        may_stay = is_spike and self._job.anomalies.settings.has_policy
-        return "" if may_stay else "a step with a suspect result is rerun"
+        return "" if is_spike else "a step with a suspect result is rerun"
 
-    def remedy(self, anomaly: Anomaly, cause: str) -> list[Effect]:
+    def remedy(self, anomaly: Anomaly, cause: str, now: float) -> list[Effect]:
         """Have the next plan rerun the step, skip it or roll back, or else begin to end the job."""
         is_corrupt = (
             anomaly.kind is AnomalyKind.WEIGHTS or anomaly.diagnosis is Diagnosis.PERSISTENT
         )
         match anomaly.remedy:
             case Remedy.REDO if not self._rollbacks.is_under_way:
-                # The same GPUs rerun a step after a transient error, or if a kept process may
-                # have caused it. They also take the snapshot just before it, because others might
-                # reach the step with slightly different weights.
-                was_rerun = self._job.plans[anomaly.generation].pending_rerun is not None
-                is_unsure = self._policy.evidence.is_in_place or anomaly.is_between_snapshots
-                may_blame = anomaly.is_open and (was_rerun or not is_unsure)
-                suspects = anomaly.suspects if may_blame else ()
-                rerun = PendingRerun(anomaly.step, anomaly.kind, suspects, has_moved=False)
-                self._job.pending_reruns.order(rerun)
+                self._job.pending_reruns.order(self._next_rerun(anomaly, now))
             case Remedy.ROLLBACK if is_corrupt:
                 return self._leave_corrupt_weights(anomaly, cause)
             case Remedy.SKIP | Remedy.ROLLBACK:
@@ -106,6 +98,79 @@ class WrongResults:
                 pass
         return []
 
+    def _next_rerun(self, anomaly: Anomaly, now: float) -> PendingRerun:
+        """Return the rerun that `anomaly` asks for, with what the step's runs have shown so far."""
+        plan = self._job.plans[anomaly.generation]
+        last = plan.pending_rerun
+        rerun = PendingRerun(
+            anomaly.step,
+            anomaly.kind,
+            suspects=(),
+            has_moved=False,
+            since=anomaly.began_at,
+            seen=self._seen(anomaly, plan),
+            layout=_layout_of(plan),
+            is_counted=anomaly.diagnosis is Diagnosis.TRANSIENT,
+            is_relapse=anomaly.step < plan.resume_step + RELAPSE_STEPS,
+        )
+        suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
+        if last is None or last.step != anomaly.step:
+            # The same GPUs rerun a step if a kept process may have caused its error. They also take
+            # the snapshot just before it, because others might reach it with other weights.
+            is_unsure = self._policy.evidence.is_in_place or anomaly.is_between_snapshots
+            return rerun if is_unsure else self._without(suspects, rerun, plan, now)
+        last = dataclasses.replace(last, failures=last.failures + 1, has_moved=False)
+        if anomaly.diagnosis is Diagnosis.CORRECT:
+            return dataclasses.replace(last, suspects=(), untested=(), is_settled=True)
+        if remaining := suspects.intersection(last.untested):
+            return self._without(remaining, last, plan, now)
+        rerun = dataclasses.replace(
+            rerun, since=last.since, failures=last.failures, is_relapse=last.is_relapse
+        )
+        return self._without(suspects, rerun, plan, now)
+
+    def _without(
+        self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan, now: float
+    ) -> PendingRerun:
+        """Let `rerun` leave out as many of the `suspects` as the job can spare."""
+        if not suspects:
+            return rerun
+        groups = groups_of(plan, self._job.shape, suspects)
+        part = [device for group in groups for device in group]
+        # If Megatron's checks fail in several replicas, no single GPU is to be found.
+        if len(groups) == 1 or not rerun.seen.is_rejected:
+            half = [device for group in groups[: (len(groups) + 1) // 2] for device in group]
+            spared = self._flaky.sparable(half, now)
+            part = spared if len(spared) * MOST_PARTS >= len(part) else part
+        members = {member.device: member for member in plan.members}
+        return dataclasses.replace(
+            rerun,
+            suspects=tuple(members[device] for device in part),
+            untested=tuple(sorted(suspects.difference(part))),
+            is_relapse=rerun.is_relapse and self._flaky.have_repeated(suspects, now),
+        )
+
+    def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
+        """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
+        assert plan.snapshots is not None
+        seen = anomaly.seen or WrongRun()
+        sources: Collection[DeviceId] | None = seen.sources
+        if seen.is_rejected:
+            # A NaN spreads to the whole TP group, but its source may be elsewhere in the replica.
+            sources = {member.device for member in anomaly.suspects or (anomaly.member,)}
+            groups = groups_of(plan, self._job.shape)
+            groups = [group for group in groups if not sources.isdisjoint(group)]
+            is_wider = plan.stages > 1 or rules_of(self._job.shape).replicas_together > 1
+            if len(groups) != 1:
+                sources = ()
+            elif is_wider or not anomaly.suspects:
+                sources = groups[0]
+        is_watched = anomaly.at < plan.snapshots.watch_until
+        if sources is None and is_watched and len(plan.members) <= MOST_SUSPECTS:
+            # No later error will say more, so only leaving replicas out can.
+            sources = [member.device for member in plan.members]
+        return seen._replace(sources=None if sources is None else tuple(sorted(sources)))
+
     def _give_up_rerun(self) -> None:
         self._job.pending_reruns.order(None)
         self._is_rerunning = False
@@ -116,43 +181,38 @@ class WrongResults:
         self._rollbacks.rule_out(anomaly.step, cause)
         is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
         self.outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
+        if anomaly.seen and not (anomaly.seen.is_rejected or settings.has_policy):
+            # Those two exit codes are Megatron's, whose reruns the script has turned off.
+            self.outcome = "halted"
         if settings.has_policy or not job.limits.max_restarts:
             self._end.begin(self.outcome, cause)
             return
         self._give_up_rerun()
         self._policy.evidence.add(Error(ErrorKind.RESULT, cause, anomaly.at, step=anomaly.step))
 
-    def count_transient(self, anomaly: Anomaly, now: float) -> list[Effect]:
-        """Count a transient error against its suspects, and act on those that had too many."""
-        job, settings, policy = self._job, self._job.anomalies.settings, self._policy
-        plan, seconds = job.plans.get(anomaly.generation), settings.transient_window_seconds
-        if anomaly.diagnosis is not Diagnosis.TRANSIENT or plan is None:
+    def count(self, anomaly: Anomaly, now: float) -> list[Effect]:
+        """Count the error that `anomaly` shows to be gone, if any, against its possible sources."""
+        plan = self._job.plans.get(anomaly.generation)
+        if plan is None or anomaly.remedy not in (Remedy.REDO, Remedy.CONTINUE):
             return []
-        devices = _sources(plan, anomaly.suspects)
-        if not 0 < len(devices) <= MOST_SUSPECTS:
+        count = partial(self._flaky.count, anomaly, plan, now)
+        rerun = plan.pending_rerun
+        is_redone = anomaly.remedy is Remedy.REDO
+        if is_redone and anomaly.diagnosis is Diagnosis.TRANSIENT:
+            # Megatron has rerun it in place.
+            return count(self._seen(anomaly, plan).sources, is_exact=True)
+        if rerun is None or rerun.is_counted:
             return []
-        policy.record_transient(Transient(anomaly.id, anomaly.at, devices), seconds)
-        times = Counter(device for it in policy.record.transients for device in it.devices)
-        suspects = [it for it in devices if times[it] >= settings.transients_before_report]
-        if not suspects:
+        if is_redone and anomaly.step < rerun.step:
+            # The error on the way takes the place of this one, which nobody will look at again.
+            return count(rerun.seen.sources, is_exact=False)
+        if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
             return []
-        evidence = f"{times[suspects[0]]} transient errors within {duration(seconds)}"
-        worker = job.members.workers().get(suspects[0])
-        # Replicas that share experts or sequences also see each other's errors.
-        is_proven = len(suspects) == 1 and rules_of(job.shape).replicas_together == 1
-        if is_proven and worker is not None and policy.can_spare(set(suspects), now):
-            return [Send(Fence(worker, FaultKind.SDC, evidence))]
-        ban = Ban(
-            subject=Subject.GPUS,
-            source=Source.WRONG_RESULTS,
-            reason=evidence,
-            remedy="find the faulty GPU with `everstep health check`, and add spares meanwhile",
-            devices=tuple(map(str, suspects)),
-            until=anomaly.at + seconds,
-            generation=anomaly.generation,
-        )
-        policy.ban(ban)
-        return []
+        if rerun.has_moved:
+            sources = *(member.device for member in rerun.suspects), *rerun.untested
+            is_proved = anomaly.diagnosis is Diagnosis.PERSISTENT
+            return count(sources, is_exact=is_proved, has_repeated=True)
+        return count(rerun.seen.sources, is_exact=rerun.has_same_weights and rerun.has_same_layout)
 
     def _leave_corrupt_weights(self, anomaly: Anomaly, cause: str) -> list[Effect]:
         """Roll back without skipping any data, which is not to blame."""
@@ -167,13 +227,22 @@ class WrongResults:
             )
         return self._rollbacks.abandon(anomaly.sound_before, anomaly.step, cause)
 
+    @property
+    def _tests_gpus(self) -> bool:
+        rerun = self._job.pending_reruns.open or self._rerun
+        return rerun is not None and rerun.tests_gpus
+
+    @property
+    def bans(self) -> tuple[Ban, ...]:
+        """The job's bans, except that GPUs on trial may stand in for the suspects of a rerun."""
+        bans = self._policy.record.bans
+        return tuple(ban for ban in bans if not (self._tests_gpus and ban.remedy == ON_TRIAL))
+
     def restricting(self, situation: Situation) -> Situation:
         """Keep guests and the suspected GPUs out of a rerun."""
-        rerun = self._rerun
+        rerun = None if self._job.pending_reruns.open else self._rerun
         under_test = {it.device for it in rerun.suspects} if rerun and rerun.has_moved else set()
-        is_pending = self._job.pending_reruns.devices or (
-            rerun and (rerun.suspects or rerun.has_moved)
-        )
+        is_pending = self._tests_gpus
         was_rejected = any(
             attempt.error.kind is ErrorKind.RESULT and attempt.step > self._states.committed
             for attempt in self._policy.record.attempts
@@ -192,6 +261,14 @@ class WrongResults:
         pending, rerun = self._job.pending_reruns, self._rerun
         if pending.open is None and rerun is not None and rerun.step >= plan.resume_step:
             pending.order(rerun)
+        if (rerun := pending.open) is not None:
+            is_first = all(map(plan.skips, range(plan.resume_step, rerun.step)))
+            rerun = dataclasses.replace(
+                rerun,
+                has_same_weights=rerun.has_same_weights and is_first,
+                has_same_layout=rerun.layout == _layout_of(plan),
+            )
+            pending.order(rerun)
         self._is_rerunning, self.outcome = pending.open is not None, "halted"
 
     def readmit_suspects(self) -> None:
@@ -207,10 +284,5 @@ class WrongResults:
         self._is_rerunning = is_open and not self._rollbacks.is_under_way
 
 
-def _sources(plan: Plan, witnesses: Collection[Member]) -> tuple[DeviceId, ...]:
-    """Return the GPUs that may have computed a wrong result that these ranks have seen."""
-    members = set(witnesses)
-    if plan.stages > 1:
-        replicas = {place.replica for place, member in plan.placement if member in members}
-        members.update(member for replica in replicas for _, member in plan.rows[replica])
-    return tuple(sorted({member.device for member in members}))
+def _layout_of(plan: Plan) -> int:
+    return zlib.crc32(repr((len(plan.placement), plan.batch_split)).encode())

@@ -37,6 +37,25 @@ class AnomalyEntry(JournalEntry, frozen=True, kw_only=True, tag="anomaly"):
     """A description of the anomaly and its diagnosis."""
 
 
+class ErrorCountedEntry(JournalEntry, frozen=True, kw_only=True, tag="error_counted"):
+    """A NaN or a spike was gone in a rerun, and counts for `rerun.transient_window_seconds`."""
+
+    identified_by = ("anomaly",)
+
+    anomaly: str
+    """The `id` of the anomaly that showed this."""
+    seen_at: float
+    """The time of that anomaly."""
+    gpus: tuple[str, ...]
+    """The GPUs that may have computed it, by UUID or else as `host/index`. Empty if unknown."""
+    share: float
+    """Their share of the work, which is the chance that a bad sample goes to them."""
+    is_exact: bool
+    """Whether other weights or random numbers are ruled out as the reason why it was gone."""
+    has_repeated: bool
+    """Whether it had repeated on these GPUs, and was gone only without some of them."""
+
+
 class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
     """A step's loss or gradients were not finite, so its optimizer update was skipped."""
 

@@ -1,26 +1,36 @@
-"""Decides what a NaN or a spike means, and what to do about it. This module is pure.
+"""Decides what a run of a suspect step proves. This module is pure.
 
-A suspect step runs again on the same GPUs, and then on others. Megatron makes the first of these
-reruns for its own checks, which `verdict` interprets. A spike shows only after the update, so both
-of its reruns start from a snapshot. If no GPU is to blame, the user's `Policy` decides.
+A suspect step runs again on the same GPUs, and then without those that may have caused its result.
+Megatron makes the first of these reruns for its own checks. All others start from a snapshot. The
+data is to blame only once no single GPU can explain all runs, and then the user's `Policy` decides.
+
+In each of the two tables, the first row that applies gives the verdict.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
+from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
 from everstep.trainer.numerics.loss_curve import Reading
 
 NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
 NORM_STANDS_OUT: Final = 1.5
 """The factor by which a replica's gradient norm must exceed all others to make it a suspect."""
+BEYOND_ROUNDING: Final = 4.0
+"""The factor between two spikes from the same state that no nondeterministic kernel explains."""
+BEYOND_DROPOUT: Final = 20.0
+"""The same for two runs with other random numbers."""
+MOST_FAILURES: Final = 16
+"""The number of wrong runs after which the diagnosis of a step is given up."""
 
 
 class Verdict(NamedTuple):
@@ -44,88 +54,279 @@ class Verdict(NamedTuple):
         return self._replace(reason=f"{seen}; {self.reason}")
 
 
-def verdict(
-    finding: Finding,
-    rejecting: tuple[Member, ...],
-    pending_rerun: PendingRerun | None,
-    knows_history: bool,
-) -> Verdict | None:
-    """Diagnose a step from Megatron's NaN and spike checks, and choose a remedy.
+class Run(NamedTuple):
+    """One run of a step, on which all ranks agree. `kind` is None if its result is normal."""
 
-    Returns None if there is nothing to report. `rejecting` are the workers whose checks failed.
-    `pending_rerun` is set if this step is a rerun that the controller ordered to verify an earlier
-    result. `knows_history` is true if Megatron's spike checks still have the values of earlier
-    steps to compare with.
-    """
-    undecided, halt = Diagnosis.UNDECIDED, Remedy.HALT
-    if finding is Finding.TOLERATED:
-        return Verdict(undecided, Remedy.CONTINUE, (), "the check is not fatal")
-    if finding is Finding.PASSED:
-        if pending_rerun is None or not pending_rerun.suspects:
+    kind: AnomalyKind | None
+    replicas: Sequence[ReplicaResult]
+    reading: Reading | None = None
+    """The loss and the gradient norm, unless Megatron's checks have ended the step before them."""
+    finding: Finding = Finding.PASSED
+    rejecting: tuple[Member, ...] = ()
+    """The workers on which these checks failed."""
+    is_random: bool = False
+    """Whether the model draws other random numbers in another layout."""
+    knows_history: bool = True
+    """Whether Megatron's spike checks still have the values of earlier steps to compare with."""
+
+    @property
+    def sources(self) -> tuple[Member, ...] | None:
+        """The workers of which one explains the result, () if it takes several, or None."""
+        if self.reading is not None:
+            return _source_of(self.reading, self.replicas)
+        if self.finding is Finding.REPEATED:
+            # The checksums of Megatron's rerun show where they got it from.
+            return self.rejecting
+        rejecting = set(self.rejecting)
+        groups = (it.members for it in self.replicas if not rejecting.isdisjoint(it.members))
+        return tuple(member for group in groups for member in group)
+
+    @property
+    def seen(self) -> WrongRun | None:
+        """What the step's later runs need to know of this one, if it is wrong."""
+        if self.kind is None:
             return None
-        if not knows_history and pending_rerun.kind not in NOT_FINITE:
-            reason = "the result cannot be checked again, because no snapshot had earlier values"
-            return Verdict(undecided, Remedy.CONTINUE, (), reason)
-        if pending_rerun.has_moved:
-            reason = "the result was wrong twice on the same GPUs, and correct on other GPUs"
-            return Verdict(Diagnosis.PERSISTENT, Remedy.FENCE, pending_rerun.suspects, reason)
-        reason = "the result was wrong twice, and correct in new processes on the same GPUs"
-        return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, pending_rerun.suspects, reason)
-    if pending_rerun is not None and pending_rerun.has_moved:
-        reason = "it was also rejected on other GPUs, so check the data and the learning rate"
-        return Verdict(Diagnosis.CORRECT, halt, (), reason)
-    if finding is Finding.TRANSIENT:
-        if pending_rerun is not None:
-            reason = "it was also rejected before the restart, with other values, so check the data"
-            return Verdict(Diagnosis.CORRECT, halt, (), reason)
-        reason = "the in-place rerun gave a different result, so the step is redone"
-        return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, rejecting, reason)
-    if pending_rerun is not None and pending_rerun.suspects:
-        reason = "the result repeats and no other GPU is available, so add a spare to test these"
-        return Verdict(undecided, halt, rejecting, reason)
-    reason = "the in-place rerun gave the same result, so the step is rerun on other GPUs"
-    return Verdict(undecided, Remedy.REDO, rejecting, reason)
+        if self.reading is None:
+            return WrongRun()
+        sources = self.sources
+        devices = None if sources is None else tuple(member.device for member in sources)
+        if self.kind in NOT_FINITE:
+            return WrongRun(devices, is_rejected=False)
+        point = self.reading.point
+        return WrongRun(devices, point.loss, point.grad_norm, is_rejected=False)
 
 
-class ReplicaResult(NamedTuple):
-    """What a replica computed before the all-reduce, or 0 where that is unknown.
+@dataclass(frozen=True)
+class _Case:
+    """A `run`, compared with the earlier one for which the controller has ordered this `rerun`."""
 
-    Replicas that share experts or sequences count as one.
+    run: Run
+    rerun: PendingRerun
+
+    @property
+    def _changes(self) -> list[float]:
+        """The factors by which the loss and the gradient norm have grown, as far as known."""
+        was_finite = self.rerun.kind not in NOT_FINITE
+        if was_finite == (self.run.kind in NOT_FINITE):
+            return [math.inf if was_finite else 0.0]
+        if self.run.reading is None:
+            return []
+        old = self.rerun.seen
+        new = self.run.reading.point
+        # A loss that may be negative has no meaningful ratio.
+        pairs = (new.loss, old.loss), (new.grad_norm, old.grad_norm)
+        return [now / before for now, before in pairs if now > 0 and before > 0]
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether both runs had the same weights, samples and random numbers."""
+        has_same_masks = self.rerun.has_same_layout or not self.run.is_random
+        return self.rerun.has_same_weights and has_same_masks
+
+    @property
+    def _tolerance(self) -> float:
+        return BEYOND_ROUNDING if self.is_exact else BEYOND_DROPOUT
+
+    @property
+    def is_far_worse(self) -> bool:
+        return any(change > self._tolerance for change in self._changes)
+
+    @property
+    def is_far_better(self) -> bool:
+        is_lower = any(change < 1 / self._tolerance for change in self._changes)
+        return is_lower and not self.is_far_worse
+
+    @property
+    def differs(self) -> bool:
+        """Whether this run is wrong in a way of its own."""
+        return self.run.finding is Finding.TRANSIENT or self.is_far_worse or self.is_far_better
+
+    @property
+    def is_borderline(self) -> bool:
+        reading = self.run.reading
+        return reading is not None and reading.is_borderline and not self.is_far_better
+
+    @property
+    def has_overflowed(self) -> bool:
+        reading = self.run.reading
+        return reading is not None and not math.isfinite(reading.point.grad_norm)
+
+    @property
+    def blames_absent_gpus(self) -> bool:
+        """Whether only the absence of the suspects explains why the result is normal now."""
+        is_clear = self.is_exact or self.is_far_better or self.rerun.is_relapse
+        return self.rerun.has_moved and is_clear
+
+    def absent(self) -> tuple[Member, ...]:
+        return self.rerun.suspects
+
+    def earlier_sources(self) -> tuple[Member, ...]:
+        devices = set(self.rerun.seen.sources or ())
+        return self.rerun.suspects or tuple(it for it in self._members() if it.device in devices)
+
+    def sources(self) -> tuple[Member, ...]:
+        sources = self.run.sources
+        return self._members() if sources is None else sources
+
+    def untested(self) -> tuple[Member, ...]:
+        """Return the workers that may have caused both this run's error and the earlier ones."""
+        devices = set(self.rerun.untested)
+        sources = set(self.sources())
+        groups = (it.members for it in self.run.replicas if not sources.isdisjoint(it.members))
+        return tuple(member for group in groups for member in group if member.device in devices)
+
+    def _members(self) -> tuple[Member, ...]:
+        return tuple(member for replica in self.run.replicas for member in replica.members)
+
+
+class _Row(NamedTuple):
+    applies: Callable[[_Case], object]
+    diagnosis: Diagnosis
+    remedy: Remedy
+    reason: str
+    suspects: Callable[[_Case], tuple[Member, ...]] = lambda _: ()
+
+
+_IF_NORMAL: Final = (
+    _Row(
+        lambda case: case.has_overflowed,
+        Diagnosis.UNDECIDED,
+        Remedy.CONTINUE,
+        "Megatron skipped the rerun's update, so there is nothing to compare",
+    ),
+    _Row(
+        lambda case: not case.run.knows_history and case.rerun.kind not in NOT_FINITE,
+        Diagnosis.UNDECIDED,
+        Remedy.CONTINUE,
+        "the result cannot be checked again, because no snapshot had earlier values",
+    ),
+    _Row(
+        lambda case: case.is_borderline and case.rerun.has_moved,
+        Diagnosis.CORRECT,
+        Remedy.CONTINUE,
+        "it was nearly a spike on other GPUs too",
+    ),
+    _Row(
+        lambda case: case.is_borderline or case.rerun.is_settled,
+        Diagnosis.UNDECIDED,
+        Remedy.CONTINUE,
+        "the rerun was nearly a spike too, so rounding may explain the difference",
+    ),
+    _Row(
+        lambda case: case.blames_absent_gpus and not case.rerun.untested,
+        Diagnosis.PERSISTENT,
+        Remedy.FENCE,
+        "the result was wrong twice on the same GPUs, and correct on other GPUs",
+        _Case.absent,
+    ),
+    _Row(
+        lambda case: case.blames_absent_gpus,
+        Diagnosis.PERSISTENT,
+        Remedy.CONTINUE,
+        "the result was wrong twice on the same GPUs, and correct without some of them",
+        _Case.absent,
+    ),
+    _Row(
+        lambda case: case.is_exact,
+        Diagnosis.TRANSIENT,
+        Remedy.CONTINUE,
+        "the rerun from the same state was normal",
+        _Case.earlier_sources,
+    ),
+    _Row(
+        lambda _: True,
+        Diagnosis.TRANSIENT,
+        Remedy.CONTINUE,
+        "the rerun was normal, but its weights or random numbers may have differed",
+    ),
+)
+
+_IF_WRONG: Final = (
+    _Row(
+        lambda case: case.rerun.failures + 1 >= MOST_FAILURES,
+        Diagnosis.UNDECIDED,
+        Remedy.HALT,
+        f"{MOST_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
+    ),
+    _Row(
+        lambda case: case.rerun.has_moved and case.is_far_better,
+        Diagnosis.PERSISTENT,
+        Remedy.REDO,
+        "it was far worse on the GPUs that were left out, so the step is repeated without them",
+        _Case.absent,
+    ),
+    _Row(
+        lambda case: case.rerun.is_settled and not case.differs,
+        Diagnosis.CORRECT,
+        Remedy.HALT,
+        "other GPUs have confirmed it, so check the data and the learning rate",
+    ),
+    _Row(
+        lambda case: not case.rerun.tests_gpus and case.sources(),
+        Diagnosis.UNDECIDED,
+        Remedy.REDO,
+        "the rerun was wrong too, so the step is rerun on other GPUs",
+        _Case.sources,
+    ),
+    _Row(
+        lambda case: case.rerun.has_moved and case.untested() and not case.is_far_worse,
+        Diagnosis.UNDECIDED,
+        Remedy.REDO,
+        "it was also wrong without some of the suspects, so the others are left out next",
+        _Case.untested,
+    ),
+    _Row(
+        lambda case: case.differs,
+        Diagnosis.UNDECIDED,
+        Remedy.REDO,
+        "the rerun was wrong in another way, so the step is repeated",
+    ),
+    _Row(
+        lambda case: case.rerun.has_moved,
+        Diagnosis.CORRECT,
+        Remedy.HALT,
+        "it was also wrong on other GPUs, so check the data and the learning rate",
+    ),
+    _Row(
+        lambda case: case.rerun.tests_gpus,
+        Diagnosis.UNDECIDED,
+        Remedy.HALT,
+        "the result repeats and no other GPU is available, so add a spare to test these",
+        _Case.sources,
+    ),
+    _Row(
+        lambda _: True,
+        Diagnosis.CORRECT,
+        Remedy.HALT,
+        "the result repeats in several replicas, so check the data and the learning rate",
+    ),
+)
+
+
+def diagnose(run: Run, rerun: PendingRerun | None) -> Verdict | None:
+    """Return the verdict on a run, or None if there is nothing to report.
+
+    `rerun` is the controller's order for this step, if any. A halt leaves the remedy to the policy.
     """
+    if run.finding is Finding.TOLERATED:
+        return Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), "the check is not fatal")
+    if rerun is None:
+        return _after_megatrons_rerun(run)
+    if run.kind is None and rerun.is_counted:
+        return None
+    case = _Case(run, rerun)
+    row = next(row for row in (_IF_WRONG if run.kind else _IF_NORMAL) if row.applies(case))
+    return Verdict(row.diagnosis, row.remedy, row.suspects(case), row.reason)
 
-    members: tuple[Member, ...]
-    loss: float
-    grad_norm: float
 
-
-def verdict_on_repeat(
-    reading: Reading,
-    pending_rerun: PendingRerun,
-    replicas: Sequence[ReplicaResult],
-    knows_history: bool,
-) -> Verdict | None:
-    """Like `verdict`, for a repeated step that has passed Megatron's fatal checks."""
-    if reading.kind is None:
-        if not math.isfinite(reading.point.grad_norm):
-            reason = "Megatron skipped the rerun's update, so there is nothing to compare"
-            return Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), reason)
-        was_spike = pending_rerun.kind not in NOT_FINITE
-        if was_spike and reading.is_borderline:
-            reason = "the rerun was nearly a spike too, so rounding may explain the difference"
-            return Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), reason)
-        if was_spike and not pending_rerun.suspects:
-            return Verdict(Diagnosis.TRANSIENT, Remedy.CONTINUE, (), "the rerun showed no spike")
-        return verdict(Finding.PASSED, (), pending_rerun, knows_history)
-    if pending_rerun.has_moved or pending_rerun.suspects:
-        return verdict(Finding.REPEATED, pending_rerun.suspects, pending_rerun, knows_history)
-    suspects = _source_of(reading, replicas)
-    if suspects is None:
-        reason = "the result repeats, and nothing shows which replica it comes from"
-        return Verdict(Diagnosis.UNDECIDED, Remedy.HALT, (), reason)
-    if not suspects:
-        reason = "the result repeats in several replicas, so check the data and the learning rate"
-        return Verdict(Diagnosis.CORRECT, Remedy.HALT, (), reason)
-    return verdict(Finding.REPEATED, suspects, pending_rerun, knows_history)
+def _after_megatrons_rerun(run: Run) -> Verdict | None:
+    if run.finding is Finding.TRANSIENT:
+        reason = "the in-place rerun gave a different result, so the step is redone"
+        return Verdict(Diagnosis.TRANSIENT, Remedy.REDO, run.rejecting, reason)
+    if run.finding is Finding.REPEATED:
+        reason = "the in-place rerun gave the same result, so the step is rerun on other GPUs"
+        return Verdict(Diagnosis.UNDECIDED, Remedy.REDO, run.rejecting, reason)
+    return None
 
 
 def _source_of(reading: Reading, replicas: Sequence[ReplicaResult]) -> tuple[Member, ...] | None:
@@ -134,11 +335,13 @@ def _source_of(reading: Reading, replicas: Sequence[ReplicaResult]) -> tuple[Mem
         return replicas[0].members
     if broken := [it for it in replicas if not math.isfinite(it.loss + it.grad_norm)]:
         return broken[0].members if len(broken) == 1 else ()
+    if reading.kind in NOT_FINITE:
+        return None
     if reading.bounds and reading.kind is AnomalyKind.SPIKE and any(it.loss for it in replicas):
         *others, worst = sorted(replicas, key=lambda it: it.loss)
         halfway = (reading.bounds.loss + reading.point.loss) / 2
         return worst.members if fmean(it.loss for it in others) <= halfway else ()
-    if reading.kind is AnomalyKind.GRAD_NORM and any(it.grad_norm for it in replicas):
-        *_, second, worst = sorted(replicas, key=lambda it: it.grad_norm)
-        return worst.members if worst.grad_norm > NORM_STANDS_OUT * second.grad_norm else ()
-    return None
+    *_, second, worst = sorted(replicas, key=lambda it: it.grad_norm)
+    if worst.grad_norm > NORM_STANDS_OUT * second.grad_norm:
+        return worst.members
+    return () if worst.grad_norm and reading.kind is AnomalyKind.GRAD_NORM else None

@@ -7,10 +7,9 @@ it has others, and resumes from the last snapshot before the step. The ranks the
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final, NoReturn, Protocol
 
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.messages import Anomaly, StepDone
 from everstep.elastic.protocol.plan import PendingRerun
@@ -18,18 +17,14 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.layout.ranges import Range, subtract
 from everstep.trainer.megatron_loop.adapter import hooks
-from everstep.trainer.megatron_loop.adapter.reruns.local_results import LocalResults
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding, RerunMachine
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits
-from everstep.trainer.megatron_loop.reruns.diagnosis import (
-    NOT_FINITE,
-    ReplicaResult,
-    Verdict,
-    verdict,
-    verdict_on_repeat,
-)
+from everstep.trainer.megatron_loop.reruns.decision import decide
+from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, Run, Verdict
+from everstep.trainer.megatron_loop.reruns.evidence import Evidence, GuestResults
 from everstep.trainer.megatron_loop.reruns.policy import Policy
+from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
@@ -63,7 +58,6 @@ class Reruns:
     """Handles the anomalies that Megatron's checks and the loss curve show.
 
     It implements `adapter.reruns.machine.Judge`. Create it before the script runs.
-    `guest_results` returns each guest's loss and gradient norm in the repeated step.
     """
 
     def __init__(
@@ -72,14 +66,13 @@ class Reruns:
         link: AgentLink,
         watch: Watch,
         steps: Progress,
-        guest_results: Callable[[], list[tuple[float, float]]],
+        guest_results: GuestResults,
     ) -> None:
         self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
         plan = assignment.plan
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         repeated = plan.pending_rerun.step if plan.pending_rerun else None
-        self._guest_results = guest_results
         self._culprits = Culprits(assignment, watch, steps.votes)
         hooks.attach(RerunMachine(self, is_recovery, repeated))
         config = assignment.config
@@ -87,13 +80,23 @@ class Reruns:
         skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
         self._policy = Policy(config.rerun, config.spike.patience, skipped)
         self.has_policy = config.rerun.has_policy
-        self._local = LocalResults(repeated)
-        if self.has_policy:
-            hooks.attach(self._local)
+        self._judges_losses = config.rerun.judges_losses
+        self.evidence = Evidence(assignment, guest_results)
+        self.evidence.measure_for(assignment.snapshots.watch_until - assignment.spec.clock.now())
 
     def _pending_at(self, step: int) -> PendingRerun | None:
         pending_rerun = self._assignment.plan.pending_rerun
         return pending_rerun if pending_rerun and pending_rerun.step == step else None
+
+    def _repeated_run(self, step: int, reading: Reading) -> Run:
+        """Gather what is known about a repeated step. All ranks must call this."""
+        own = ["random"] * self._culprits.recorder.is_random
+        # Each stage knows only its own layers.
+        is_random = bool(self._steps.votes.cast(f"random {step}", own).result().words)
+        replicas = self.evidence.of(step)
+        return Run(
+            reading.kind, replicas, reading, is_random=is_random, knows_history=self._has_snapshot
+        )
 
     def _narrowed(self, found: Verdict, kind: AnomalyKind) -> Verdict:
         """Reduce a verdict's suspects to one GPU, if possible. All ranks must call this."""
@@ -121,42 +124,36 @@ class Reruns:
 
     def step_logged(self, step: int) -> None:
         """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
-        if not self.has_policy or (pending_rerun := self._pending_at(step)) is None:
+        if not self._judges_losses or (pending_rerun := self._pending_at(step)) is None:
             return
         reading = self._steps.newest_reading()
         assert reading is not None
-        replicas = self._replica_results()
-        if found := verdict_on_repeat(reading, pending_rerun, replicas, self._has_snapshot):
-            may_apply = reading.kind not in NOT_FINITE
-            found = self._policy.applied_to(
-                found, step, may_apply=may_apply, in_a_row=reading.in_a_row
-            )
+        run = self._repeated_run(step, reading)
+        if found := decide(run, step, pending_rerun, self._policy):
             kind = reading.kind or pending_rerun.kind
-            self.carry_out(self._narrowed(found, kind), reading._replace(kind=kind))
+            self._conclude(self._narrowed(found, kind), reading._replace(kind=kind), run)
 
     def carry_out(self, found: Verdict, reading: Reading) -> None:
-        """Report a verdict. If it stops the ranks, all must call this, and it never returns."""
+        """Abandon a step that has run once. All ranks must call this, and it never returns."""
+        run = Run(reading.kind, self.evidence.of(reading.point.step), reading)
+        self._conclude(found, reading, run)
+
+    def _conclude(self, found: Verdict, reading: Reading, run: Run) -> None:
+        """Report a verdict. If it stops the ranks, this never returns."""
         assert reading.kind is not None
         if found.stops_ranks:
             self._steps.complete_snapshots()
         if self._assignment.reports_for_all:
             told = found.after(str(reading))
-            self._report(reading.point.step, BY_LOSS_CURVE, reading.kind, told, reading.first)
+            step = reading.point.step
+            self._report(step, BY_LOSS_CURVE, reading.kind, told, reading.first, run.seen)
         if found.stops_ranks:
             self._watch.await_end()
 
-    def _replica_results(self) -> list[ReplicaResult]:
-        assignment, plan = self._assignment, self._assignment.plan
-        groups = assignment.replica_groups
-        own = next(number for number, it in enumerate(groups) if assignment.place.replica in it)
-        full = self._local.of_groups(own, len(groups) - len(plan.guests))
-        return [
-            ReplicaResult(tuple(it.member for replica in group for it in plan.rows[replica]), *sums)
-            for group, sums in zip(groups, full + self._guest_results(), strict=True)
-        ]
-
     def step_committed(self, done: StepDone, reading: Reading) -> None:
         """Report a spike that begins with this step, in case no diagnosis has."""
+        if reading.kind in NOT_FINITE:
+            return
         if reading.kind and reading.in_a_row == 1 and self._assignment.reports_for_all:
             found = Verdict(Diagnosis.UNDECIDED, Remedy.CONTINUE, (), str(reading))
             which = done.generation, done.member, done.step, BY_LOSS_CURVE
@@ -168,8 +165,8 @@ class Reruns:
         """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""
         step, finding, _ = checked
         pending_rerun, sound_before = self._pending_at(step), step
-        # With a policy, a rerun has passed only once `step_logged` has seen its loss.
-        if finding is Finding.PASSED and (pending_rerun is None or self.has_policy):
+        # A rerun has passed only once `step_logged` has seen its loss.
+        if finding is Finding.PASSED and (pending_rerun is None or self._judges_losses):
             return
         ends = finding in (Finding.TRANSIENT, Finding.REPEATED)
         if ends:
@@ -180,17 +177,32 @@ class Reruns:
         kind, ranks = self._agree(checked)
         if pending_rerun is not None and finding is Finding.PASSED:
             kind = pending_rerun.kind
-        found = verdict(finding, tuple(ranks.values()), pending_rerun, self._has_snapshot)
+        run = Run(
+            kind if ends else None,
+            self._replicas(),
+            finding=finding,
+            rejecting=tuple(ranks.values()),
+            knows_history=self._has_snapshot,
+        )
+        found = decide(run, step, pending_rerun, self._policy)
         if found is not None:
-            found = self._narrowed(self._policy.applied_to(found, step, may_apply=False), kind)
+            found = self._narrowed(found, kind)
         if found is not None and self._assignment.reports_for_all:
             if ranks:
                 found = found.after(
                     f"Megatron rejected a result of iteration {step + 1} on {_listed(ranks)}"
                 )
-            self._report(step, BY_CHECKS, kind, found, sound_before)
+            self._report(step, BY_CHECKS, kind, found, sound_before, run.seen)
         if ends:
             self._watch.await_end()
+
+    def _replicas(self) -> list[ReplicaResult]:
+        """Return the replicas without their results, which Megatron has checked itself."""
+        rows = self._assignment.plan.rows
+        return [
+            ReplicaResult(tuple(it.member for replica in group for it in rows[replica]), 0.0, 0.0)
+            for group in self._assignment.replica_groups
+        ]
 
     def weights_differ(self, step: int, sound_before: int) -> NoReturn:
         """Request a rollback because the weights differ between replicas.
@@ -223,7 +235,13 @@ class Reruns:
         return kind, {rank: member for rank, member in members.items() if str(rank) in words}
 
     def _report(
-        self, step: int, number: int, kind: AnomalyKind, found: Verdict, sound_before: int
+        self,
+        step: int,
+        number: int,
+        kind: AnomalyKind,
+        found: Verdict,
+        sound_before: int,
+        seen: WrongRun | None = None,
     ) -> None:
         spec, generation = self._assignment.spec, self._assignment.plan.generation
         anomaly = Anomaly(
@@ -233,6 +251,7 @@ class Reruns:
             sound_before=sound_before,
             has_stopped=found.stops_ranks,
             is_between_snapshots=self._steps.lacks_snapshot(step - 1),
+            seen=seen,
         )
         self._link.send(anomaly)
 

@@ -37,7 +37,6 @@ from everstep.elastic.protocol.attempts import (
     ErrorKind,
     FailureRecord,
     Response,
-    Transient,
 )
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.failures import (
@@ -47,6 +46,7 @@ from everstep.elastic.protocol.journal.failures import (
     SnapshotNotLoadedEntry,
 )
 from everstep.elastic.protocol.journal.recovery import GuestsRefusedEntry, InPlaceFailedEntry
+from everstep.elastic.protocol.journal.training import ErrorCountedEntry
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
@@ -155,7 +155,7 @@ class FailurePolicy:
             leaving, error = error, None
         if leaving is not None:
             entries += self._judge_processes(self._attempt(leaving, committed), now)
-        if error is not None:
+        if error is not None and not error.is_rerun:
             attempt = self._attempt(error, committed)
             earlier = () if is_unrelated else self.record.attempts
             decision = self._judge([*earlier, attempt], now)
@@ -296,11 +296,9 @@ class FailurePolicy:
         self._change(bans=tuple(bans))
         self._expire([ban for ban in bans if ban.recoveries == 0])
 
-    def record_transient(self, transient: Transient, seconds: float) -> None:
-        """Remember a wrong result once, together with those of the last `seconds`."""
-        others = (it for it in self.record.transients if it.anomaly != transient.anomaly)
-        recent = (it for it in others if it.at > transient.at - seconds)
-        self._change(transients=(*recent, transient))
+    def keep_transients(self, errors: Iterable[ErrorCountedEntry]) -> None:
+        """Replace the wrong results that count against GPUs."""
+        self._change(transients=tuple(errors))
 
     # The network.
 
@@ -425,6 +423,11 @@ class FailurePolicy:
         """Put a ban into force, in place of those that it covers."""
         self._forget(lambda old: old.overlaps(ban) and set(old.devices) <= set(ban.devices))
         self._change(bans=(*self.record.bans, ban))
+        self._job.members.reconsider()
+
+    def lift(self, ban: Ban) -> None:
+        """Withdraw a ban that new evidence has refuted."""
+        self._forget(lambda it: it == ban)
         self._job.members.reconsider()
 
     def ban_for_storage(self, error: Error) -> None:

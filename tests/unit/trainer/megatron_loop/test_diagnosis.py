@@ -2,26 +2,32 @@
 
 import json
 import math
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.plan import PendingRerun
+from everstep.elastic.protocol.topology import Member
+from everstep.health.events import DeviceId
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.file import load, load_settings
+from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.megatron_loop.metrics.loss_history import read_points
-from everstep.trainer.megatron_loop.reruns.diagnosis import (
-    ReplicaResult,
-    Verdict,
-    verdict_on_repeat,
-)
+from everstep.trainer.megatron_loop.reruns.diagnosis import Run, Verdict, diagnose
 from everstep.trainer.megatron_loop.reruns.policy import Policy
+from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
 from everstep.trainer.numerics.loss_curve import Point, Reading
 from everstep.trainer.numerics.spike import Bounds
 
 SPIKE = Reading(Point(50, 9.0, 1.0), AnomalyKind.SPIKE, Bounds(4.0, 2.0), 1, 50)
+A = (Member(DeviceId(0, 0), 1),)
+B = (Member(DeviceId(0, 1), 1),)
+MOVED = PendingRerun(50, AnomalyKind.NAN, A, has_moved=True)
+STAYED = replace(MOVED, has_moved=False)
+AFTER_TRANSIENT = replace(STAYED, suspects=(), is_counted=True)
 
 
 def policy(choice, skips=0, **more):
@@ -65,19 +71,19 @@ def test_a_nan_is_never_applied(chosen, expected):
 @pytest.mark.parametrize(
     ("kind", "first", "second", "expected"),
     [
-        ("spike", (3, 1), (15, 1), ("undecided", "redo", ("b",))),
+        ("spike", (3, 1), (15, 1), ("undecided", "redo", B)),
         ("spike", (8, 1), (10, 1), ("correct", "halt", ())),
-        ("grad_norm", (3, 9), (4, 1), ("undecided", "redo", ("a",))),
+        ("grad_norm", (3, 9), (4, 1), ("undecided", "redo", A)),
         ("grad_norm", (3, 9), (3, 8), ("correct", "halt", ())),
-        ("grad_norm", (3, 0), (3, 0), ("undecided", "halt", ())),
-        ("nan", (3, math.nan), (3, 1), ("undecided", "redo", ("a",))),
+        ("grad_norm", (3, 0), (3, 0), ("undecided", "redo", A + B)),
+        ("nan", (3, math.nan), (3, 1), ("undecided", "redo", A)),
     ],
 )
 def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, second, expected):
-    replicas = [ReplicaResult(("a",), *first), ReplicaResult(("b",), *second)]
+    replicas = [ReplicaResult(A, *first), ReplicaResult(B, *second)]
     reading = SPIKE._replace(kind=AnomalyKind(kind))
     rerun = PendingRerun(50, reading.kind, (), has_moved=False)
-    assert verdict_on_repeat(reading, rerun, replicas, knows_history=True)[:3] == expected
+    assert diagnose(Run(reading.kind, replicas, reading), rerun)[:3] == expected
 
 
 @pytest.mark.parametrize(
@@ -89,8 +95,50 @@ def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, 
     ],
 )
 def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, expected):
-    rerun = PendingRerun(50, AnomalyKind.SPIKE, ("a",), has_moved=True)
-    assert verdict_on_repeat(reading, rerun, [], knows_history=True).remedy == expected
+    rerun = PendingRerun(50, AnomalyKind.SPIKE, A, has_moved=True)
+    assert diagnose(Run(None, [], reading), rerun).remedy == expected
+
+
+@pytest.mark.parametrize(
+    ("norm", "is_relapse", "expected"),
+    [(8.0, False, "continue"), (8.0, True, "fence"), (1e9, False, "fence")],
+)
+def test_other_dropout_masks_may_explain_why_a_small_spike_is_gone(norm, is_relapse, expected):
+    rerun = replace(MOVED, kind=AnomalyKind.GRAD_NORM, seen=WrongRun(None, 3.0, norm))
+    rerun = replace(rerun, has_same_layout=False, is_relapse=is_relapse)
+    run = Run(None, [], Reading(Point(50, 3.0, 1.0)), is_random=True)
+    assert diagnose(run, rerun).remedy == expected
+
+
+@pytest.mark.parametrize(
+    ("finding", "rerun", "expected"),
+    [
+        (Finding.PASSED, None, None),
+        (Finding.PASSED, AFTER_TRANSIENT, None),
+        (Finding.PASSED, MOVED, ("persistent", "fence", A)),
+        (Finding.PASSED, STAYED, ("transient", "continue", A)),
+        (Finding.TOLERATED, MOVED, ("undecided", "continue", ())),
+        (Finding.TRANSIENT, None, ("transient", "redo", B)),
+        (Finding.TRANSIENT, AFTER_TRANSIENT, ("undecided", "redo", B)),
+        (Finding.TRANSIENT, MOVED, ("undecided", "redo", ())),
+        (Finding.TRANSIENT, replace(STAYED, failures=15), ("undecided", "halt", ())),
+        (Finding.REPEATED, None, ("undecided", "redo", B)),
+        (Finding.REPEATED, AFTER_TRANSIENT, ("undecided", "redo", B)),
+        (Finding.REPEATED, MOVED, ("correct", "halt", ())),
+        (Finding.REPEATED, replace(MOVED, untested=(B[0].device,)), ("undecided", "redo", B)),
+        (Finding.REPEATED, STAYED, ("undecided", "halt", B)),
+    ],
+)
+def test_what_a_finding_of_megatrons_checks_means(finding, rerun, expected):
+    kind = AnomalyKind.NAN if finding in (Finding.TRANSIENT, Finding.REPEATED) else None
+    found = diagnose(Run(kind, [ReplicaResult(B, 0, 0)], None, finding, B), rerun)
+    assert (found and found[:3]) == expected
+
+
+def test_a_spike_that_cannot_be_seen_again_fences_nobody():
+    run = Run(None, [], knows_history=False)
+    assert diagnose(run, replace(MOVED, kind=AnomalyKind.SPIKE))[1:3] == ("continue", ())
+    assert diagnose(run, MOVED)[1:3] == ("fence", A)
 
 
 @pytest.mark.parametrize(

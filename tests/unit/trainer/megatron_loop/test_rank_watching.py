@@ -1,4 +1,4 @@
-"""The heartbeats of a rank of Megatron's loop, and the verdicts on its rejected results."""
+"""The heartbeats of a rank of Megatron's loop."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -6,51 +6,18 @@ from unittest.mock import Mock
 import pytest
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.messages import Adopt, Quiesce
-from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
 from everstep.health.heartbeat import Activity
 from everstep.health.liveness import Liveness
-from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
-from everstep.trainer.megatron_loop.reruns.diagnosis import verdict
 from everstep.trainer.megatron_loop.watch.watch import RankLog
 from everstep.trainer.megatron_loop.worker.stand_in import PLACE, StandIn
 from everstep.trainer.megatron_loop.worker.supervisor import Supervisor
 
-OLD, NEW = (Member(DeviceId(0, 0), 1),), (Member(DeviceId(0, 1), 1),)
-MOVED = PendingRerun(4, AnomalyKind.NAN, OLD, has_moved=True)
-STAYED = PendingRerun(4, AnomalyKind.NAN, OLD, has_moved=False)
-AFTER_TRANSIENT = PendingRerun(4, AnomalyKind.NAN, (), has_moved=False)
-
-
-@pytest.mark.parametrize(
-    ("finding", "pending_rerun", "expected"),
-    [
-        (Finding.PASSED, None, None),
-        (Finding.PASSED, AFTER_TRANSIENT, None),
-        (Finding.PASSED, MOVED, ("persistent", "fence", OLD)),
-        (Finding.PASSED, STAYED, ("transient", "continue", OLD)),
-        (Finding.TOLERATED, MOVED, ("undecided", "continue", ())),
-        (Finding.TRANSIENT, None, ("transient", "redo", NEW)),
-        (Finding.TRANSIENT, AFTER_TRANSIENT, ("correct", "halt", ())),
-        (Finding.REPEATED, None, ("undecided", "redo", NEW)),
-        (Finding.REPEATED, AFTER_TRANSIENT, ("undecided", "redo", NEW)),
-        (Finding.REPEATED, MOVED, ("correct", "halt", ())),
-        (Finding.REPEATED, STAYED, ("undecided", "halt", NEW)),
-    ],
-)
-def test_what_a_finding_means(finding, pending_rerun, expected):
-    found = verdict(finding, NEW, pending_rerun, knows_history=True)
-    assert (found and found[:3]) == expected
-
-
-def test_a_spike_that_cannot_be_seen_again_fences_nobody():
-    spike = PendingRerun(4, AnomalyKind.SPIKE, OLD, has_moved=True)
-    assert verdict(Finding.PASSED, (), spike, knows_history=False)[1:3] == ("continue", ())
-    assert verdict(Finding.PASSED, (), MOVED, knows_history=False)[1:3] == ("fence", OLD)
+OLD = (Member(DeviceId(0, 0), 1),)
+NEW = (Member(DeviceId(0, 1), 1),)
 
 
 @pytest.fixture

@@ -129,7 +129,7 @@ def three_transient_nans(stage, *devices):
 
 
 @pytest.mark.parametrize("successors", [False, True])
-def test_suspects_that_the_job_needs_train_without_guests_and_a_metric_names_them(successors):
+def test_the_gpu_of_a_guest_stands_in_for_one_of_two_needed_suspects(successors):
     guests = GuestRules((1, 2), always=True)
     stage = training(shape_of(fewest_replicas=2, guests=guests), successors=successors)
     stage.kill(DeviceId(2, 0))
@@ -138,6 +138,14 @@ def test_suspects_that_the_job_needs_train_without_guests_and_a_metric_names_the
     assert stage.plan.guests
     three_transient_nans(stage, DeviceId(1, 0), DeviceId(1, 1))
     assert len(stage.ranks) == 4 and not stage.plan.guests and not stage.sent(Fence)
+    assert DeviceId(1, 0) not in {rank.device for rank in stage.ranks}
+
+
+@pytest.mark.parametrize("successors", [False, True])
+def test_suspects_that_the_job_needs_train_on_and_a_metric_names_them(successors):
+    stage = training(shape_of(fewest_replicas=3), successors=successors)
+    three_transient_nans(stage, DeviceId(1, 0), DeviceId(1, 1))
+    assert len(stage.ranks) == 6 and not stage.sent(Fence)
     text, metrics = shown(stage)
     assert metrics["everstep_suspect_gpus_in_use", "node1/0, node1/1"] == 2 and "in use" in text
 
@@ -218,10 +226,11 @@ def test_a_node_that_always_loses_the_first_connection_is_left_out():
     assert {rank.device.node for rank in stage.ranks} == {0, 2, 3}
 
 
-def test_reruns_count_toward_the_limit_of_recoveries():
+def test_reruns_do_not_count_toward_the_limit_of_recoveries():
     stage = training(limits=LIMITS.model_copy(update={"max_recoveries": 2}))
     three_transient_nans(stage)
-    assert "health.max_recoveries" in stage.sent(SaveRequested)[-1].reason
+    assert not stage.sent(SaveRequested)
+    assert not stage.sent(FailureRecord)[-1].attempts
 
 
 @pytest.mark.parametrize(
