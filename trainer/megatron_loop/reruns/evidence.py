@@ -25,6 +25,11 @@ class Evidence:
         self._local = LocalResults(self._is_measured)
         hooks.attach(self._local)
 
+    @property
+    def held_error(self) -> RuntimeError | None:
+        """The error that Megatron would have raised on this rank for a NaN in the latest step."""
+        return self._local.error
+
     def measure_for(self, seconds: float) -> None:
         """Compute local gradient norms for so long, so that the next error names its replica."""
         self._measures_until = self._assignment.spec.clock.now() + seconds
