@@ -104,6 +104,7 @@ class Updates(ABC):
         fields = asdict(request)
         if problem := fields.pop("problem"):
             return [UpdateRefusedEntry(id=request.id, reason=problem)]
+        del fields["user"]
         asked = UpdateRequestedEntry(**fields)
         if self.request or self._trial:
             reason = "another update is in progress; try again when it has ended"

@@ -8,19 +8,23 @@ twice.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from urllib.parse import quote, unquote
 from uuid import uuid4
 
 from everstep.elastic.config.yaml_file import YamlRefused, parse_yaml, yaml_text
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.faults.schema import Fault, FaultsError
+from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.protocol.messages import FIRST_INJECTED, NewFault
 
 FOLDER, WAITS = "injected", ".waits"
+USER_COMMENT = "# Injected by "
 
 
 def hand_in(run_dir: Path, fault: Fault) -> Path:
@@ -29,7 +33,8 @@ def hand_in(run_dir: Path, fault: Fault) -> Path:
     Raises OSError.
     """
     (folder := run_dir / FOLDER).mkdir(exist_ok=True)
-    (partial := folder / f"{uuid4().hex}.partial").write_text(dump_faults([fault]))
+    partial = folder / f"{uuid4().hex}.partial"
+    partial.write_text(f"{USER_COMMENT}{quote(user_name())}\n{dump_faults([fault])}")
     for number in count(FIRST_INJECTED + len(list(folder.glob("*.yaml")))):
         with suppress(FileExistsError):
             os.link(partial, folder / f"{number}.yaml")
@@ -42,7 +47,10 @@ def take(run_dir: Path) -> Iterator[NewFault]:
     with suppress(OSError):
         for path in sorted((run_dir / FOLDER).glob(f"*{WAITS}")):
             with suppress(OSError, ValueError):
-                if injected(order := NewFault(int(path.stem), yaml_text(path))) is not None:
+                text = yaml_text(path)
+                named = re.match(f"{USER_COMMENT}(.*)", text)
+                order = NewFault(int(path.stem), text, unquote(named[1]) if named else "")
+                if injected(order) is not None:
                     path.unlink()
                     yield order
 

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from everstep.elastic.leader.last_resort import messages_in, with_discard_note
+from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
     AGENTS,
@@ -242,7 +243,7 @@ async def request_drain(store: Store, job: str, node: int, reason: str) -> None:
     stored, _ = await read_job(store, job)
     if stored.stop is not None:
         raise NoJob(over_message(job, stored.stop))
-    request = DrainRequested(node, reason, DrainSource.USER if reason else None)
+    request = DrainRequested(node, reason, DrainSource.USER if reason else None, user_name())
     await store.put(key_of(job, request), encode(request))
 
 
@@ -275,7 +276,7 @@ async def end_job(
     is_allocated = await store.get(start_key(job)) is not None
     if stored.is_held:
         if stored.stop is None:
-            await request_stop(store, job, StopRequested.by_command(save=save))
+            await request_stop(store, job, StopRequested.by_command(save=save, user=user_name()))
         notify(f"Asked job {job} to end ({stored}).")
         if not wait:
             return

@@ -79,11 +79,13 @@ from everstep.elastic.protocol.messages import (
     AgentRecord,
     ComponentFault,
     LeaderAlive,
+    NewFault,
     Quiesce,
     Reported,
     Requested,
 )
 from everstep.elastic.protocol.plan_delta import PlanChange
+from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.run_files.debug_log import DebugLog
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.store.job_clock import JobClock
@@ -105,6 +107,8 @@ POSITION_SECONDS = 1.0
 """The shortest time between two records of the store revision up to which the run's files have been
 written."""
 
+ForAgents = NewFault | ProfileRequested
+"""The requests that the leader only journals."""
 AwaitRefusal = Callable[[str], Coroutine[Any, Any, None]]
 """A function that returns once the agent at host:port is gone (`agent_connections`)."""
 
@@ -148,7 +152,7 @@ class Term:
         self._begins_at = begins_at
         self._handled = self._noted = written_to
         # Each event has the revision of its change, or 0 if it does not come from the store.
-        self._events: asyncio.Queue[tuple[int, Event]] = asyncio.Queue()
+        self._events: asyncio.Queue[tuple[int, Event | ForAgents]] = asyncio.Queue()
         self._agents = tuple(agents)
         self._lives = {record.node: record.life for record in self._agents}
         """The registration of each node that the controller has last heard of."""
@@ -228,12 +232,15 @@ class Term:
             self._handled = max(self._handled, revision)
         return finish
 
-    def _handle(self, revision: int, event: Event) -> list[Effect]:
+    def _handle(self, revision: int, event: Event | ForAgents) -> list[Effect]:
         """Pass an event to the controller, and log it in the run's files if it is a report.
 
         An event from before this leader took over is only logged.
         """
         now = self._clock.now()
+        self._recorder.record_user(now, event, revision)
+        if isinstance(event, ForAgents):
+            return []
         if is_foreign(event, self._faults):
             return [fault_refused_entry(event)]
         if isinstance(event, Reported):
@@ -328,6 +335,7 @@ class Term:
             if change.revision >= last:
                 return
             message = decode(self._job, change.key, change.value) if change.value else None
+            self._recorder.record_user(self._clock.now(), message, change.revision)
             if isinstance(message, Reported) and not is_foreign(message, self._faults):
                 self._recorder.record(self._clock.now(), message, change.revision)
                 self._recorder.record_missed_faults(self._clock.now(), message)
@@ -367,7 +375,7 @@ class Term:
                 newest = self._newest_quiesce or event
                 self._is_quiesce_overwritten = event.generation < newest.generation
                 self._newest_quiesce = newest if self._is_quiesce_overwritten else event
-            if isinstance(event, Reported | NodeLost | Requested):
+            if isinstance(event, Reported | NodeLost | Requested | ForAgents):
                 self._events.put_nowait((change.revision, event))
 
     def _hold_connection(self, record: AgentRecord) -> None:

@@ -17,6 +17,14 @@ CACHES: Final = {
 """Each variable's usual directory in a home directory, and its value relative to another one."""
 
 
+def user_name() -> str:
+    """Return the name of whoever runs this process, also through sudo. Nothing verifies it."""
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):
+        return f"uid{os.getuid()}"
+
+
 def provide_user_and_home() -> None:
     """Give this process and its children a user name and writable caches, if they lack them."""
     try:

@@ -26,6 +26,7 @@ class ProfileRequested(msgspec.Struct, frozen=True, tag="ProfileRequested", arra
     ranks: tuple[int, ...]
     first_step: int
     steps: int
+    user: str = ""
 
 
 class ProfileState(StrEnum):

@@ -51,6 +51,7 @@ class UpdateRequested(msgspec.Struct, frozen=True, tag="UpdateRequested", array_
     is_dry_run: bool = False
     problem: str = ""
     """Why the sender has refused the change. The job only records that, for its status and log."""
+    user: str = ""
 
 
 class CheckUpdate(msgspec.Struct, frozen=True, tag="CheckUpdate", array_like=True):

@@ -50,6 +50,8 @@ class Incident(msgspec.Struct, kw_only=True):
     """The number of steps that ran again, including the interrupted one."""
     failed_at: float | None = None
     """The time of its latest `failure` event, if it has one."""
+    fault: int | None = None
+    """The number of the injected fault that caused it, or None if it is real."""
 
     @property
     def is_open(self) -> bool:
@@ -68,6 +70,7 @@ class Incident(msgspec.Struct, kw_only=True):
         or_later = " or later" if self.kind == FaultKind.NODE_LOST else ""
         facts = (
             time_of_day(self.at),
+            self.fault and f"injected fault {self.fault}",
             self.host and f"host {self.host}",
             self.uuid,
             self.step is not None and step_name(self.step, self.loop) + or_later,

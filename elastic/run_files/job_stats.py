@@ -30,6 +30,8 @@ from everstep.elastic.protocol.journal.failures import (
     BansEntry,
     DeviceSpeedsEntry,
     FailureEntry,
+    FaultHealedEntry,
+    FaultInjectedEntry,
     HangEntry,
     PodTroubleEntry,
     QuarantinedEntry,
@@ -184,6 +186,8 @@ class JobStats:
     quarantined: dict[str, QuarantinedEntry] = field(default_factory=dict)
     lost: dict[str, FailureEntry | WorkersReadyEntry] = field(default_factory=dict)
     """The GPUs that failed or are absent, with the entry that says so, until they have a worker."""
+    injected: dict[str, int] = field(default_factory=dict)
+    """The injected fault that may still affect a live worker, by GPU."""
     pods: dict[int, str] = field(default_factory=dict)
     """The reason why a node has no agent, by node."""
     domains: dict[int, str] = field(default_factory=dict)
@@ -307,6 +311,7 @@ class JobStats:
         self.time_breakdown.add(entry)
         self.spikes.add(entry)
         self.history.add(entry)
+        self._follow_injected(entry)
         if self.loop == "everstep" or not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
@@ -498,6 +503,7 @@ class JobStats:
             self.degraded,
             self.quarantined,
             self.pods,
+            self.injected,
             self.lost,
             self.domains,
             self.slow,
@@ -509,6 +515,13 @@ class JobStats:
         self.active, self.slow_user_code, self.waits_until = 0, None, 0.0
         self.replicas = self.asked = self.kept = None
         self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
+
+    def _follow_injected(self, entry: JournalEntry) -> None:
+        match entry:
+            case FaultInjectedEntry(member=str(member)):
+                self.injected[member.partition("#")[0]] = entry.fault
+            case FaultHealedEntry() | FailureEntry(member=str()):
+                self.injected = {gpu: it for gpu, it in self.injected.items() if it != entry.fault}
 
     def _update_lost(self, entry: WorkersReadyEntry) -> None:
         for member in entry.ready:

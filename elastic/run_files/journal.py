@@ -53,7 +53,7 @@ from everstep.elastic.protocol.journal.job import (
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.notices import TrainedNotice
 from everstep.elastic.protocol.journal.recovery import PlanEntry, ResumedEntry, TakenBackEntry
-from everstep.elastic.protocol.journal.requests import DrainedEntry
+from everstep.elastic.protocol.journal.requests import DrainedEntry, UserRequestEntry
 from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
     ReplicasDifferEntry,
@@ -89,6 +89,7 @@ from everstep.elastic.run_files.steps import (
 from everstep.elastic.run_files.summary import summarize
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile, notice_of
+from everstep.elastic.run_files.user_requests import entry_of_request
 from everstep.elastic.run_files.writer import Dropped, LineWriter, WaitingCut, WaitingLine
 
 OF_A_START = (
@@ -98,6 +99,7 @@ OF_A_START = (
     DrainedEntry,
     NvlinkDomainEntry,
     CheckpointRefusedEntry,
+    UserRequestEntry,
 )
 """Journal entries that are deduplicated only within one start of the job. In a multi-node job the
 numbers of workers and agents start over, and a checkpoint may be rejected again."""
@@ -234,6 +236,12 @@ class Recorder:
                 degraded=degraded or UNSET,
             )
             self.add_entry(at, entry)
+
+    def record_user(self, at: float, seen: object, revision: int) -> None:
+        """Write to the journal who has sent a request, unless an earlier leader has done so."""
+        if (entry := entry_of_request(seen, revision)) is not None:
+            self._revision = revision or self._revision
+            self._add_once(at, entry)
 
     def record_missed_faults(self, at: float, seen: object) -> None:
         """Write to the journal any injected faults that a message reports and the journal lacks."""

@@ -17,10 +17,11 @@ from everstep.elastic.checkpoint.last_load import LAST_LOAD
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, tracked_iteration
 from everstep.elastic.checkpoint.owner import FolderTaken, Owner
 from everstep.elastic.checkpoint.skipped import SKIPPED
+from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.protocol.data_order import merged
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.journal.recovery import ResumedEntry
-from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
+from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry, UserRequestEntry
 from everstep.elastic.protocol.journal.training import RollbackEntry, StepsCorruptEntry
 from everstep.elastic.protocol.messages import RollbackRequested
 from everstep.elastic.run_files.job_stats import ENDED, Condition
@@ -169,6 +170,9 @@ class Rollback:
         first, last = abandoned.start, abandoned.stop - 1
         ranges = [(part.start, part.stop - 1) for part in request.skips]
         entries = (
+            UserRequestEntry(
+                at=at, user=user_name(), command="rollback", subject=request.id, revision=0
+            ),
             StepsCorruptEntry(at=at, generation=generation, step=first, last_step=last),
             RollbackEntry(
                 at=at,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import typer
+from msgspec.structs import replace
 
 from everstep.elastic.faults.campaign import LACKS
 from everstep.elastic.faults.injection import hand_in
@@ -16,6 +17,7 @@ from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.faults.schema import Component, ComponentTarget
 from everstep.elastic.launch import requests
 from everstep.elastic.launch.component_faults import launcher_faults
+from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.protocol.messages import HandedIn
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
@@ -161,7 +163,8 @@ class RunningJob:
 
         Raises ValueError if no controller accepts the request, and OSError.
         """
-        self._await_leader(requests.hand_in(self.run_dir, request), "request")
+        named = replace(request, user=user_name())
+        self._await_leader(requests.hand_in(self.run_dir, named), "request")
 
     def _await_leader(self, waits: Path, what: str) -> None:
         began = time.monotonic()

@@ -21,6 +21,7 @@ from everstep.elastic.launch.job_end import wait_until_over
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.serve import reached
 from everstep.elastic.launch.stored_job import NoJob, StoredJob, end_job, read_job, request_stop
+from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
     applied_file_key,
@@ -128,7 +129,8 @@ class Upgrade:
         if has_new_image:
             typer.echo(f"Job {name} saves a checkpoint, and restarts with the image {self.image}.")
             reason = f"the image changes to {self.image}"
-            await request_stop(store, name, StopRequested(reason, save=True, by_user=True))
+            request = StopRequested(reason, save=True, by_user=True, user=user_name())
+            await request_stop(store, name, request)
             stop = await wait_until_over(store, name)
             await self._restart(store)
             if stop.outcome not in ("saved", "completed"):

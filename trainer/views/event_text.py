@@ -86,6 +86,7 @@ from everstep.elastic.protocol.journal.requests import (
     ScaleRefusedEntry,
     ScaleRequestedEntry,
     ScaleRevertedEntry,
+    UserRequestEntry,
 )
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
@@ -365,6 +366,8 @@ def _of_anomalies(entry: JournalEntry, loop: str) -> str | None:
 
 def _of_requests(entry: JournalEntry) -> str | None:
     match entry:
+        case UserRequestEntry():
+            return f"User {entry.user} has run `everstep {entry.command}`"
         case ScaleRequestedEntry():
             return size_asked(entry.wanted, entry.reason)
         case ScaledEntry():

@@ -6,6 +6,22 @@ from typing import Any
 from everstep.elastic.protocol.journal.entry import JournalEntry
 
 
+class UserRequestEntry(JournalEntry, frozen=True, kw_only=True, tag="user_request"):
+    """A user's command has reached the job. Later entries say what came of it."""
+
+    identified_by = ("revision", "command", "subject")
+
+    user: str
+    """The user's name, as the command has reported it."""
+    command: str
+    """`stop`, `drain`, `drain --undo`, `scale`, `update`, `rollback`, `profile`, `inject` or
+    `inject heal`."""
+    subject: str
+    """The drained node, the number of the fault, or the identifier of the request, if any."""
+    revision: int
+    """The request's revision in the key-value store, or 0 if the job was not running."""
+
+
 class UpdateRequestedEntry(JournalEntry, frozen=True, kw_only=True, tag="update_requested"):
     """`everstep update` asked for a change of the running job."""
 

@@ -242,3 +242,4 @@ class NewFault(msgspec.Struct, frozen=True, tag="NewFault", array_like=True):
 
     fault: int
     entry: str
+    user: str = ""

@@ -1,4 +1,7 @@
-"""The messages with which users and schedulers ask a running job for a change."""
+"""The messages with which users and schedulers ask a running job for a change.
+
+A request's `user` is the name of whoever has run the command, or "" if no command has sent it.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +41,7 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
     """Whether `everstep stop` had no option about saving. A snapshot on disk is then enough, the
     job does not wait for failed storage, and its outcome is `interrupted` even if it has saved. A
     job of an earlier release sees only `save`, and so keeps its steps too."""
+    user: str = ""
 
     def __post_init__(self) -> None:
         # The command may be of an earlier release than the job, and then gives only the reason.
@@ -45,9 +49,9 @@ class StopRequested(msgspec.Struct, frozen=True, tag="StopRequested", array_like
             msgspec.structs.force_setattr(self, "stopped_by", StoppedBy.COMMAND)
 
     @classmethod
-    def by_command(cls, *, save: bool | None) -> StopRequested:
+    def by_command(cls, *, save: bool | None, user: str = "") -> StopRequested:
         """Return the request of `everstep stop` with --save, --no-save or neither (None)."""
-        request = cls(ASKED, by_user=True, stopped_by=StoppedBy.COMMAND)
+        request = cls(ASKED, by_user=True, stopped_by=StoppedBy.COMMAND, user=user)
         return msgspec.structs.replace(request, save=save is not False, is_plain=save is None)
 
     @classmethod
@@ -94,6 +98,7 @@ class DrainRequested(msgspec.Struct, frozen=True, tag="DrainRequested", array_li
     reason: str = ""
     source: DrainSource | None = None
     """Who asked for the drain. It is None in a withdrawal, and in a request of version 0.3."""
+    user: str = ""
 
     def belongs_to_another(self, manager: DrainSource) -> bool:
         """Return whether somebody other than this cluster manager wants the node drained."""
@@ -115,6 +120,7 @@ class ScaleRequested(msgspec.Struct, frozen=True, tag="ScaleRequested", array_li
     id: str
     replicas: int
     reason: str
+    user: str = ""
 
 
 class RollbackRequested(msgspec.Struct, frozen=True, tag="RollbackRequested", array_like=True):
@@ -127,6 +133,7 @@ class RollbackRequested(msgspec.Struct, frozen=True, tag="RollbackRequested", ar
     id: str
     step: int
     skips: tuple[Range, ...] = ()
+    user: str = ""
 
 
 class HealRequested(msgspec.Struct, frozen=True, tag="HealRequested", array_like=True):
@@ -136,3 +143,4 @@ class HealRequested(msgspec.Struct, frozen=True, tag="HealRequested", array_like
     """
 
     fault: int
+    user: str = ""

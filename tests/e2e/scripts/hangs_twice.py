@@ -1,10 +1,12 @@
 """A script that resumes only if told to. Its last rank is stopped in a save, and later blocks."""
 
+import faulthandler
 import os
 import signal
 import sys
 from pathlib import Path
 
+faulthandler.register(signal.SIGURG)
 folder, start = Path(sys.argv[1]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 rank = int(os.environ["RANK"])
 print(f"start {start} of rank {rank} loads {[Path(word).name for word in sys.argv[2:]]}")
@@ -14,5 +16,5 @@ if (start, rank) == (0, 1):
     for step in 5, 10:
         (folder / f"step-{step}/done").touch()
     os.kill(os.getpid(), signal.SIGSTOP)
-if start < 2:
+while start < 2:
     signal.pause()

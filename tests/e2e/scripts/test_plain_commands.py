@@ -87,6 +87,8 @@ def test_a_stopped_and_a_silent_command_resume_from_the_newest_complete_checkpoi
     hangs = (line for line in run.output.splitlines() if "the command hung" in line)
     stopped, silent = (line for line in hangs if "Incident:" not in line)
     assert "stopped (state T)" in stopped and "all ranks silent" in silent
+    logs = "".join(log.read_text() for log in tmp_path.glob("run/logs/node*.log"))
+    assert 'hangs_twice.py", line' in logs.partition("Stacks of a command that is silent")[2]
     assert "start 0 of rank 1 loads []" in run.output and "step-15 is incomplete" in run.output
     for rank in range(2):
         assert f"start 2 of rank {rank} loads ['step-10']" in run.output

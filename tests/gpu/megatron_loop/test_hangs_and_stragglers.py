@@ -123,6 +123,8 @@ def test_a_rank_without_heartbeats_is_named(stock, tmp_path):
     ]
     assert names == ["rank 1 (node0/1)", "rank 0 (node0/0)"]
     assert [device for device, _ in blamed(job)] == struck(job)
+    assert "faults/in_worker.py" in job.entries("failure")[0]["log"][1]
+    assert "state T (stopped)" in (tmp_path / "run/logs/node0-0.1.log").read_text()
     check_same_bits(job, stock(*FLAGS, ranks=2))
 
 

@@ -20,6 +20,8 @@ from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Finish
 from everstep.elastic.controller.takeover import JobSnapshot
+from everstep.elastic.faults import injection
+from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.launch.job_end import wait_until_over
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused, ProcessSpec
 from everstep.elastic.leader import candidate, last_resort, term
@@ -27,22 +29,30 @@ from everstep.elastic.leader.agent_connections import until_connection_refused
 from everstep.elastic.leader.candidate import Candidate
 from everstep.elastic.leader.term import AwaitRefusal
 from everstep.elastic.linux.spool import flush_logs
+from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.keys import encode, key_of, leader_key, position_key
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
     ComponentFault,
+    DrainRequested,
     FaultFired,
+    HealRequested,
     NodeProgress,
     Quiesce,
+    RollbackRequested,
+    ScaleRequested,
     Stop,
     StopRequested,
 )
+from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.elastic.protocol.topology import Member
+from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.elastic.run_files import journal as journal_module
 from everstep.elastic.run_files import own_errors
 from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import OpenFile, open_file
+from everstep.elastic.run_files.user_requests import entry_of_request
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.events import DeviceId
 
@@ -133,6 +143,42 @@ def test_faults_that_struck_while_nobody_led_are_written_once(tmp_path: Path) ->
     assert asyncio.run(main()).outcome == "interrupted"
     faults = [entry["fault"] for entry in journal(tmp_path) if entry["event"] == "fault_injected"]
     assert faults == [3, 1, 2]
+
+
+def test_journal_names_the_user_of_each_request_once_despite_a_new_leader(tmp_path, monkeypatch):
+    monkeypatch.setenv("SUDO_USER", "zoë")
+    injection.hand_in(
+        tmp_path, fault_of(1, {"kind": "sigkill", "target": {"node": 0}, "at_step": 3})
+    )
+    requests = {
+        "inject": next(injection.take(tmp_path)),
+        "inject heal": HealRequested(1, user="zoë"),
+        "drain": DrainRequested(0, "repairs", user="zoë"),
+        "scale": ScaleRequested("a", 1, "", user="zoë"),
+        "update": UpdateRequested("b", user="zoë"),
+        "rollback": RollbackRequested("c", 1, user="zoë"),
+        "profile": ProfileRequested(1, 1, (0,), 1, 1, user="zoë"),
+    }
+
+    async def main() -> None:
+        store = MemoryStore()
+        begun = await store.put(position_key("job"), b"0")
+        await store.put(position_key("job"), str(begun).encode())
+        first, *others = requests.values()
+        revision = await store.put(key_of("job", first), encode(first))
+        (tmp_path / "journal.jsonl").write_bytes(encode_entry(entry_of_request(first, revision)))
+        standby = Standby(store, tmp_path)
+        leading = asyncio.create_task(standby.candidate.run())
+        for request in others:
+            await store.put(key_of("job", request), encode(request))
+            await standby.until("user_request")
+        for request in DrainRequested(0), StopRequested.by_command(save=False, user="zoë"):
+            await store.put(key_of("job", request), encode(request))
+        await asyncio.wait_for(leading, TIMEOUT_SECONDS)
+
+    asyncio.run(main())
+    named = [(it["user"], it["command"]) for it in journal(tmp_path) if "user" in it]
+    assert named == [("zoë", command) for command in (*requests, "stop")]
 
 
 def test_a_fault_that_the_job_was_not_started_with_is_refused(tmp_path: Path) -> None:
