@@ -181,7 +181,8 @@ def refusals(_):
 
 def more_starts(it):
     """**The script starts more often.** It is [read](torchrun.md#how-everstep-reads-a-script)
-    before the job starts, and `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
+    before the job starts, and starts again to [rerun a NaN or a large spike](numerics.md).
+    `TORCHELASTIC_RESTART_COUNT` keeps rising when a run is resumed."""
     return it.number > 1 and it.kind == "handler" and it.name.startswith("the preparation")
 
 

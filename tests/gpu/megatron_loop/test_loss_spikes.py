@@ -1,10 +1,12 @@
-"""Every job reports loss spikes. With a policy, it also finds out where they come from."""
+"""Every job finds out where a large spike comes from. A policy decides about those of the data."""
 
 import math
 from functools import partial
+from pathlib import Path
 
 import pytest
 
+from everstep.elastic.checkpoint.megatron_tracker import iterations
 from tests.gpu.megatron_loop.bridge_jobs import run_recipe
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_reruns_from_memory import SAVES, anomalies, saved_iteration
@@ -12,6 +14,8 @@ from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 
 FLAGS = SMALL, LOCAL_LAYERS, "--train-iters 14 --global-batch-size 4 --eval-iters 0 --lr 1e-3"
 AFTER_TEN_STEPS = "spike.window=8", "spike.threshold=40"
+SPIKY = Path(__file__).with_name("pretrain_spiky.py")
+NO_CHECKS = "--rerun-mode disabled --no-check-for-nan-in-loss-and-grad"
 
 
 def with_policy(policy):
@@ -33,6 +37,82 @@ def scale_outputs(factors):
     RankFaults.is_idle, RankFaults.output_factor = False, output_factor
 
 
+def test_by_default_a_spike_of_the_data_is_rerun_once_and_ends_on_torchruns_bits(
+    stock, tmp_path, monkeypatch
+):
+    """One replica explains it, so the other tries it alone. Its iteration evaluates and saves."""
+    monkeypatch.setenv("SPIKES", spikes := "12:1e3 14:1e3")
+    flags = *FLAGS, "--num-layers 1 --eval-iters 1 --eval-interval 12"
+    settings = *AFTER_TEN_STEPS, "health.max_recoveries=1"
+    job = run_job(tmp_path, *flags, SAVES, "--save-interval 12", script=SPIKY, settings=settings)
+
+    check_same_bits(job, stock(*flags, ranks=2, script=SPIKY, environment={"SPIKES": spikes}))
+    assert [len(ranks) for ranks in job.processes] == [2, 2, 1, 2], job.run.output
+    assert [each[:3] for each in anomalies(job)[-2:]] == [
+        (11, "correct", "continue"),
+        (13, "undecided", "continue"),
+    ]
+    assert sorted(iterations(tmp_path / "saved")) == [12, 14]
+    assert job.run.output.count("validation loss at iteration 12 ") == 1
+    for event in ("failure", "attempt_failed", "in_place_failed"):
+        assert not job.entries(event)
+
+
+@pytest.mark.chaos
+def test_a_rerun_keeps_an_asynchronous_save_and_its_backoff_survives_a_requeue(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setenv("SPIKES", "12:1e3 16:1e3")
+    saves = "--load saved --async-save --use-persistent-ckpt-worker --save-interval 10"
+    flags = *FLAGS, SAVES, saves, "--num-layers 1 --train-iters 18 --exit-interval 14"
+    for code in (18, 0):
+        job = run_job(tmp_path, *flags, gpus=1, script=SPIKY, settings=AFTER_TEN_STEPS)
+        assert job.run.exit_code == code, job.run.output
+
+    assert {step for step, _, action, _ in anomalies(job) if action == "redo"} == {11}
+    assert anomalies(job)[-1][:3] == (15, "undecided", "continue")
+    assert sorted(iterations(tmp_path / "saved")) == [10, 14, 18]
+
+
+@pytest.mark.chaos
+def test_a_spike_shortly_before_the_time_limit_is_only_reported(tmp_path, monkeypatch):
+    monkeypatch.setenv("SPIKES", "12:1e3")
+    flags = *FLAGS, SAVES, "--num-layers 1 --exit-duration-in-mins 60"
+    options = {"settings": AFTER_TEN_STEPS, "patches": [leave_no_time]}
+    job = run_job(tmp_path, *flags, script=SPIKY, **options)
+
+    assert anomalies(job) == [(11, "undecided", "continue", None)], job.run.output
+    assert "--exit-duration-in-mins is nearly over" in job.run.output
+    assert saved_iteration(job) == 14
+
+
+def leave_no_time():
+    """A patch: a rerun would take longer than the job may run."""
+    from everstep.trainer.megatron_loop.reruns import vetoes
+
+    vetoes.MOST_STARTS = 10**6
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("checks", "restarts", "enabled"),
+    [(NO_CHECKS, 0, True), (NO_CHECKS, 2, True), ("--rerun-mode disabled", 0, False)],
+    ids=["no checks", "restarts", "reruns off"],
+)
+def test_a_nan_of_the_data_that_megatron_does_not_rerun_ends_the_job_like_an_error(
+    tmp_path, monkeypatch, checks, restarts, enabled
+):
+    monkeypatch.setenv("SPIKES", "4:nan")
+    flags, settings = (*FLAGS, SAVES, "--num-layers 1", checks), [f"rerun.enabled={enabled}"]
+    options = f"--loop megatron --max-restarts {restarts}"
+    job = run_job(tmp_path, *flags, gpus=1, script=SPIKY, settings=settings, options=options)
+
+    assert (job.run.exit_code, saved_iteration(job)) == (3, 3), job.run.output
+    assert bool(anomalies(job)) == enabled
+    assert not restarts or len(job.entries("attempt_failed")) == restarts + 1
+
+
+@pytest.mark.chaos
 def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
     faults, settings = [spike(10, 0), spike(12, 1, persistent=True)], with_policy("continue")
     job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=faults, settings=settings)
@@ -71,7 +151,7 @@ def test_a_spike_on_the_way_from_the_snapshot_to_a_rerun_is_not_trained_on(tmp_p
 
 
 @pytest.mark.chaos
-def test_without_a_policy_a_spike_right_after_a_requeue_is_reported_once(tmp_path):
+def test_a_spike_right_after_a_requeue_is_rerun_and_a_float16_overflow_is_not(tmp_path):
     layout = "--fp16 --initial-loss-scale 16 --pipeline-model-parallel-size 2"
     flags = *FLAGS, SAVES, layout, "--train-iters 24 --exit-interval 20"
     patches = [partial(scale_outputs, {15: math.inf, 20: 30.0, 21: 30.0})]
@@ -79,9 +159,9 @@ def test_without_a_policy_a_spike_right_after_a_requeue_is_reported_once(tmp_pat
         job = run_job(tmp_path, *flags, settings=AFTER_TEN_STEPS, patches=patches)
 
     assert job.run.steps[15]["grad_norm"] is None
-    assert anomalies(job) == [(20, "undecided", "continue", None)], job.run.output
+    found = [(step, action) for step, _, action, _ in anomalies(job)]
+    assert ({*found[:-1]}, found[-1]) == ({(20, "redo")}, (20, "continue")), job.run.output
     assert [line.get("spike_since") for line in job.run.steps[19:23]] == [None, 20, 20, None]
-    assert len(job.processes) == 1
 
 
 @pytest.mark.chaos
@@ -93,6 +173,7 @@ def test_bad_batches_are_skipped_even_with_megatrons_reruns_disabled(stock, tmp_
     assert anomalies(job) == [
         (10, "undecided", "redo", None),
         (10, "correct", "skip", None),
+        (11, "undecided", "redo", None),
         (11, "correct", "skip", None),
     ], job.run.output
     check_same_bits(job, stock(*flags, "--iterations-to-skip 11 12", ranks=2))

@@ -23,6 +23,8 @@ RANDOM_SETTINGS: Final = (
     "moe_router_force_load_balancing",
 )
 SAMPLES_READ_TWICE: Final = 32
+READ_SECONDS: Final = 30.0
+_CHANGES_SAMPLES: Final = "the data set changes a sample each time it is read"
 
 
 def precision() -> str:
@@ -110,7 +112,39 @@ class TrainingData:
             is_fixed = all(_contents(dataset[n]) == _contents(dataset[n]) for n in indexes)
         except Exception as error:  # It may work only in the loader's workers.
             return f"the samples could not be read again to compare them ({type(error).__name__})"
-        return "" if is_fixed else "the data set changes a sample each time it is read"
+        return "" if is_fixed else _CHANGES_SAMPLES
+
+    def why_samples_vary(self) -> str:
+        """Return why a loader at the right position may yet give other samples, or "".
+
+        A child process reads them, because that may advance generators with which training goes on.
+        """
+        dataset = self._dataset
+        # An IterableDataset has no position other than its loader's state.
+        if dataset is None or isinstance(dataset, IterableDataset) or _is_stock(dataset):
+            return ""
+        try:
+            loader = DataLoader(
+                dataset,
+                batch_size=2,
+                sampler=sorted(2 * [*range(min(SAMPLES_READ_TWICE, len(dataset)))]),
+                num_workers=1,
+                collate_fn=lambda pair: _contents(pair[0]) == _contents(pair[1]),
+                timeout=READ_SECONDS,
+                multiprocessing_context="fork",
+                generator=torch.Generator(),
+            )
+            return "" if all(list(loader)) else _CHANGES_SAMPLES
+        except Exception as error:
+            return f"the samples could not be read again to compare them ({type(error).__name__})"
+
+
+def _is_stock(dataset: Any) -> bool:
+    """Return whether this is one of Megatron's GPT data sets, whose samples are fixed."""
+    module = type(dataset).__getitem__.__module__
+    if module == "megatron.core.datasets.blended_dataset":
+        return all(map(_is_stock, dataset.datasets))
+    return bool(module == type(dataset).__module__ == "megatron.core.datasets.gpt_dataset")
 
 
 def _contents(sample: Any) -> list[Any]:

@@ -10,11 +10,11 @@ import bisect
 import io
 import queue
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -22,10 +22,12 @@ from everstep.elastic.run_files.lines import DamagedFile, parse
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point
 
 LOSS_CURVE: Final = "loss curve"
-"""The curve's name among a snapshot's values."""
+BACKOFF: Final = "rerun backoff"
+"""The names of the curve's points and of its backoff among a snapshot's values."""
 READ_SECONDS: Final = 5.0
 
 
@@ -33,44 +35,69 @@ class _Line(msgspec.Struct):
     step: int
     loss: float | None
     grad_norm: float | None
+    rerun_backoff: Backoff | None = None
 
 
-def encode(curve: LossCurve) -> str:
+def encode(curve: LossCurve) -> dict[str, str]:
     """Return a curve as a snapshot stores it. Another thread may be adding to it."""
-    return msgspec.json.encode(list(curve.points)).decode()
+    parts = {LOSS_CURVE: list(curve.points), BACKOFF: curve.backoff}
+    return {name: msgspec.json.encode(part).decode() for name, part in parts.items()}
 
 
-def restore(curve: LossCurve, assignment: Assignment, saved: str, before: int) -> None:
-    """Add the steps `before` a step to an empty curve. `saved` is the snapshot's curve, or ""."""
+def restore(
+    curve: LossCurve, assignment: Assignment, saved: Mapping[str, Any], before: int
+) -> None:
+    """Add the steps `before` a step to an empty curve. `saved` has a snapshot's values, if any."""
     # An update or a new phase may bring other data, with another loss.
     if assignment.snapshots.trial is not None:
         return
     phases = getattr(library.current().arguments(), "phase_transition_iterations", None) or ()
     begun = [step for step in phases if step <= assignment.plan.resume_step]
     steps = range(max(0, before - curve.span, *begun), before)
-    if saved:
-        points = msgspec.json.decode(saved, type=list[Point])
+    if LOSS_CURVE in saved:
+        points = msgspec.json.decode(saved[LOSS_CURVE], type=list[Point])
+        curve.backoff = msgspec.json.decode(saved.get(BACKOFF, "[]"), type=Backoff)
+    elif steps:
+        points, curve.backoff = _read_in_time(assignment.logs.parent / STEPS, steps)
     else:
-        points = _read_in_time(assignment.logs.parent / STEPS, steps) if steps else []
+        return
     for point in points:
         if point.step in steps:
             curve.add(*point)
 
 
-def _read_in_time(path: Path, steps: range) -> list[Point]:
-    """Read points in another thread, because training must not hang with the run's storage."""
-    read: queue.SimpleQueue[list[Point]] = queue.SimpleQueue()
-    threading.Thread(target=lambda: read.put(read_points(path, steps)), daemon=True).start()
+def _read_in_time(path: Path, steps: range) -> tuple[list[Point], Backoff]:
+    """Read a curve in another thread, because training must not hang with the run's storage."""
+    read: queue.SimpleQueue[tuple[list[Point], Backoff]] = queue.SimpleQueue()
+
+    def read_both() -> None:
+        read.put((read_points(path, steps), read_backoff(path, steps)))
+
+    threading.Thread(target=read_both, daemon=True).start()
     try:
         return read.get(timeout=READ_SECONDS)
     except queue.Empty:
         print(f"WARNING: Spike detection starts over, because reading {path} takes too long.")
-        return []
+        return [], Backoff()
 
 
 def read_points(path: Path, steps: range) -> list[Point]:
     """Return those of `steps` that a steps.jsonl has. It may be huge, damaged or missing."""
-    points: list[Point] = []
+    lines = _read_lines(path, steps)
+    return [
+        Point(it.step, it.loss or 0.0, it.grad_norm) for it in lines if it.grad_norm is not None
+    ]
+
+
+def read_backoff(path: Path, steps: range) -> Backoff:
+    """Return the backoff after the last of `steps` that a steps.jsonl has."""
+    backoff = None
+    for line in _read_lines(path, steps):
+        backoff = line.rerun_backoff
+    return backoff or Backoff()
+
+
+def _read_lines(path: Path, steps: range) -> Iterator[_Line]:
     with suppress(OSError), path.open("rb") as file:
 
         def lines_after(offset: int) -> Iterator[_Line]:
@@ -86,6 +113,4 @@ def read_points(path: Path, steps: range) -> list[Point]:
         for line in lines_after(bisect.bisect_left(offsets, steps.start, key=step_after)):
             if line.step >= steps.stop:
                 break
-            if line.grad_norm is not None:
-                points.append(Point(line.step, line.loss or 0.0, line.grad_norm))
-    return points
+            yield line

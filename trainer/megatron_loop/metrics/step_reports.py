@@ -26,6 +26,7 @@ from everstep.trainer.megatron_loop.adapter.steps.loop import Logged
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.host_copies import HostCopies, stream_for
 from everstep.trainer.megatron_loop.metrics import loss_history
+from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
 
@@ -70,14 +71,28 @@ class StepReports:
         """The unsent step reports. A snapshot stores them, so restarted ranks can send them."""
         return list(self._waiting.values())
 
+    @property
+    def has_committed(self) -> bool:
+        """Whether this plan has reported a step."""
+        return self._committed_at is not None
+
+    @property
+    def uncommitted_seconds(self) -> float:
+        """The time of the steps that a recovery may have to repeat."""
+        return sum(done.result().compute_seconds for done in self._waiting.values())
+
     @cached_property
     def _peak_flops(self) -> float | None:
         """The GPU's peak FLOP/s, which is known only after the script has parsed its flags."""
         return peak_flops(self._assignment.config, self._device, library.current().arguments())
 
+    @cached_property
+    def _gpu_type(self) -> str:
+        return torch.cuda.get_device_name(self._device)
+
     def saved_curve(self) -> dict[str, str]:
         """Return what a snapshot's values must hold for `take_over`."""
-        return {loss_history.LOSS_CURVE: loss_history.encode(self._curve)} if self._has_loss else {}
+        return loss_history.encode(self._curve) if self._has_loss else {}
 
     def take_over(self, unreported: tuple[StepDone, ...], values: dict[str, Any]) -> None:
         """Continue the previous ranks' loss curve, and queue the reports that they had not sent.
@@ -87,15 +102,14 @@ class StepReports:
         assignment, now = self._assignment, self._assignment.spec.clock.now()
         if self._has_loss:
             before = unreported[0].step if unreported else assignment.plan.resume_step
-            saved = values.get(loss_history.LOSS_CURVE, "")
-            loss_history.restore(self._curve, assignment, saved, before)
+            loss_history.restore(self._curve, assignment, values, before)
         for done in unreported:
             own = replace(done, member=assignment.spec.member, own_seconds=0.0, memory=None)
             if assignment.snapshots.folder:
                 # The step may be from an earlier start, whose plans the controller does not know.
                 own = replace(own, generation=assignment.plan.generation, started_at=now, at=now)
                 own = replace(own, peak_memory_bytes=None)
-            self._waiting[done.step] = self._thread.submit(self._judged, own)
+            self._waiting[done.step] = self._thread.submit(self._judged_again, own)
 
     def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
         """Record an evaluation's loss and duration, to be reported with the next step."""
@@ -117,7 +131,7 @@ class StepReports:
         gpus, peak = gpus_of(assignment.config, assignment.plan), self._peak_flops
         self.peak_memory = peak_memory(self._device) or 0
         first = logged.samples.start if assignment.config.train.batch_tolerance else None
-        metrics_with = partial(_metrics, logged, gpus, peak, first)
+        metrics_with = partial(_metrics, logged, gpus, self._gpu_type, peak, first)
         done = StepDone(
             generation=assignment.plan.generation,
             member=assignment.spec.member,
@@ -140,27 +154,40 @@ class StepReports:
             tensors = {name: value for name, value in named.items() if isinstance(value, Tensor)}
             copies = HostCopies(tensors, stream_for("losses"))
         self._valid_loss, self._valid_seconds, self.save_seconds = None, 0.0, 0.0
-        # Without a policy, a NaN is left to Megatron's checks and to that of the weights.
-        must_be_finite = (
-            assignment.config.rerun.has_policy and bool(logged.losses) and not logged.is_skipped
-        )
+        has_loss = any(isinstance(it, Tensor) and it.numel() == 1 for it in logged.losses.values())
 
         def completed() -> StepDone:
             metrics = metrics_with(copies.result()) if copies else done.step_metrics
             whole = replace(done, step_metrics=metrics, own_seconds=own_seconds())
-            return self._judged(whole, must_be_finite=must_be_finite)
+            return self._judged(whole, has_loss=has_loss, is_skipped=logged.is_skipped)
 
         self._waiting[step] = self._thread.submit(completed)
         return done
 
-    def _judged(self, done: StepDone, *, must_be_finite: bool = False) -> StepDone:
-        """Add a step to the loss curve, and note in its report whether a spike lasts."""
+    def _judged(self, done: StepDone, *, has_loss: bool, is_skipped: bool) -> StepDone:
+        """Add a step to the loss curve, and note in its report whether a spike or backoff lasts."""
         if not self._has_loss:
             return done
         metrics, curve = done.step_metrics, self._curve
-        point = Point(done.step, metrics.loss, metrics.grad_norm)
-        is_broken = must_be_finite and not math.isfinite(point.loss + point.grad_norm)
-        self._unsent[done.step] = curve.not_finite(point) if is_broken else curve.add(*point)
+        point = Point(done.step, metrics.loss if has_loss else 0.0, metrics.grad_norm)
+        # Megatron skips the update after an overflow in float16, which is part of normal training.
+        is_sound = is_skipped or math.isfinite(point.loss + point.grad_norm)
+        reading = curve.add(*point) if is_sound else curve.not_finite(point)
+        self._unsent[done.step] = reading
+        rerun = self._assignment.plan.pending_rerun
+        rerun_seconds = done.at - rerun.since if rerun and rerun.step == done.step else 0.0
+        curve.backoff = curve.backoff.after(reading.rise, done.compute_seconds, rerun_seconds)
+        backoff = curve.backoff if curve.backoff.seconds else None
+        metrics = replace(metrics, spike_since=curve.spike_since, rerun_backoff=backoff)
+        return replace(done, step_metrics=metrics)
+
+    def _judged_again(self, done: StepDone) -> StepDone:
+        """Add a step to the loss curve that earlier ranks have accepted."""
+        if not self._has_loss:
+            return done
+        metrics, curve = done.step_metrics, self._curve
+        self._unsent[done.step] = curve.add(done.step, metrics.loss, metrics.grad_norm)
+        curve.backoff = Backoff(*metrics.rerun_backoff or ())
         return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
 
     def result_of(self, step: int) -> StepResult:
@@ -232,7 +259,12 @@ def readings_in(news: bytes) -> list[Reading]:
 
 
 def _metrics(
-    logged: Logged, gpus: int, peak: float | None, first: int | None, tensors: dict[str, Tensor]
+    logged: Logged,
+    gpus: int,
+    gpu_type: str,
+    peak: float | None,
+    first: int | None,
+    tensors: dict[str, Tensor],
 ) -> StepMetrics:
     """Return a step's metrics. The loss is the first value that the loss function reports."""
     values = {name: float(tensor) for name, tensor in tensors.items() if tensor.numel() == 1}
@@ -255,4 +287,5 @@ def _metrics(
         flops=logged.flops,
         gpus=gpus,
         peak_flops=peak,
+        gpu_type=gpu_type,
     )

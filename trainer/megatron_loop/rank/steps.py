@@ -5,8 +5,8 @@ interrupts either of them, the step has no snapshot, and is redone together with
 `snapshot_schedule` chooses the steps that get one, and commits it by the ranks' votes. The same
 votes decide after which step all ranks save a checkpoint, exit, or pause for a new plan.
 
-They also bring each step's loss, one step late. If the user's policy objects to it, the step's
-snapshot is withheld, and the ranks abandon both steps. Only a save waits for the loss at once.
+They also bring each step's loss, one step late. If it is suspect, the step's snapshot is withheld,
+and the ranks abandon both steps. Only a save or an evaluation waits for the loss at once.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, rea
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
+from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.reruns.reruns import Reruns
+from everstep.trainer.megatron_loop.reruns.suspect_steps import SuspectSteps, Withheld
+from everstep.trainer.megatron_loop.reruns.vetoes import Vetoes
 from everstep.trainer.megatron_loop.snapshots.own_state import OwnState
 from everstep.trainer.megatron_loop.snapshots.resume import Resume
 from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
@@ -76,12 +79,10 @@ from everstep.trainer.numerics.loss_curve import Reading
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 UNSAVED = "unsaved iterations"
 """The key of `Saves.unsaved` among a snapshot's values."""
+BEING_SAVED = "step being saved"
+"""The key of the step whose asynchronous save was under way when a snapshot was taken."""
 AUDIT_STEPS = 32
 """The first interval between two searches for a fork's own state. It then keeps doubling."""
-
-
-class _Withheld(Exception):
-    """Keeps the snapshot of a suspect step from reaching the agent."""
 
 
 class Steps:
@@ -139,6 +140,7 @@ class Steps:
         resources.callback(self._saves.close)
         self._saves.spike_since = lambda: self._reports.spike_since
         self._owes_checkpoint = self._has_trained = self._is_retrying = False
+        self._being_saved: int | None = None
         self._is_between_steps = self._is_own_save = False
         self._can_read_state = True
         self._is_loading = self._has_begun = False
@@ -158,6 +160,15 @@ class Steps:
         hooks.attach(self._loop)
         prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
+        self._judges_losses = assignment.config.rerun.judges_losses
+        self._vetoes = Vetoes()
+        self._vetoes.is_ending = bool(assignment.save_request and assignment.save_request.last)
+        policy = Policy(assignment.config.rerun, assignment.config.spike.patience)
+        self._suspects = SuspectSteps(votes, policy, self._objection_to, self._veto, self._vetoed)
+        self._last_veto = ""
+        self._held_error: RuntimeError | None = None
+        self._created_at = spec.clock.now()
+        self._start_seconds = 0.0
         # The ranks look for a sign of trouble themselves, before the first snapshot.
         why = assignment.config.megatron.never_snapshots or self._check.why_no_snapshots
         self._schedule.rule_out(why, reports=assignment.rank == 0)
@@ -166,8 +177,10 @@ class Steps:
         """Handle a message from the node's agent. This runs in the connection's thread."""
         if isinstance(message, SaveRequested):
             self._save_request = message
+            self._vetoes.is_ending |= message.last
         elif isinstance(message, SnapshotRequested):
             self._schedule.receive(message)
+            self._vetoes.is_ending |= message.is_urgent
         elif isinstance(message, Quiesce):
             self._wants_pause = True
 
@@ -206,6 +219,7 @@ class Steps:
             if not assignment.snapshots.folder:
                 self._reports.add_save(index.save_seconds)
             self._owes_checkpoint = index.owes_checkpoint
+            self._being_saved = self._resume.values.get(BEING_SAVED)
             self._saves.unsaved = set(self._resume.values.get(UNSAVED, ()))
             if index.owes_checkpoint:
                 hooks.attach(FinishedData())
@@ -228,6 +242,7 @@ class Steps:
         self._snapshots = self._schedule.start(
             self._state.optimizer, self._loggers, self._resources
         )
+        self._resources.callback(self._suspects.close)
         hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
         if self._resume is not None:
             self._state.load_random_states()
@@ -349,13 +364,19 @@ class Steps:
         self._done = step
         done = self._reports.add(step, logged, self.step_began, self._watch.own_seconds())
         self._schedule.cost.add_step(done.compute_seconds)
-        are_on = self._snapshots is not None and self._snapshots.are_on
+        self._start_seconds = self._start_seconds or done.at - self._created_at
+        are_on = self._takes_snapshots
         self._check.step_computed(
             step, self._reports.result_of, self._state, takes_snapshots=are_on
         )
         if why := self._check.why_no_snapshots:
             self.do_without_snapshots(why)
         self._reruns.step_logged(step)
+        self._held_error = self._held_error or self._reruns.evidence.held_error
+        rerun = self._assignment.plan.pending_rerun
+        was_rerun = rerun is not None and rerun.step == step
+        if was_rerun or logged.is_skipped or not (are_on and self._judges_losses):
+            self._raise_held_error()
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
 
     @contextmanager
@@ -364,6 +385,10 @@ class Steps:
         self._confirm_resume()
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
+            if self._may_rerun_spike:
+                # Neither a spike in this step nor a later one may repeat the evaluation.
+                self._exchange_metrics("evaluation")
+                self._schedule.ask()
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
@@ -378,7 +403,11 @@ class Steps:
         began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.SAVING):
             # No rank writes before all have vouched for the state (`soundness`) and seen its loss.
+            self._vetoes.is_in_unknown_save = self._may_rerun_spike and not (
+                self._is_own_save or self._loop.do_flags_save(step + 1)
+            )
             self._exchange_metrics("sound")
+            self._vetoes.is_in_unknown_save = False
             if self._snapshots is not None and self._can_read_state:
                 # A checkpoint commits its step too, and would be loaded rather than a snapshot.
                 self._snapshots.check_weights(step)
@@ -393,6 +422,8 @@ class Steps:
 
     def saving_non_persistent(self, step: int) -> AbstractContextManager[None]:
         """Watch the `with` block for the script's own files."""
+        if self._may_rerun_spike:
+            self._exchange_metrics("non-persistent")
         return self._files.saving(step + 1)
 
     def step_ends(self, step: int, is_last: bool) -> bool:
@@ -421,7 +452,7 @@ class Steps:
         if is_last or PAUSE in agreed:
             self._files.finish()
         if is_last or EXIT in agreed:
-            if self._reruns.has_policy:
+            if self._judges_losses:
                 self._exchange_metrics("last step")
             # The job ends with this step, or it is redone: its final save and tests belong to it.
             self._watch.show(Activity.SAVING)
@@ -485,6 +516,8 @@ class Steps:
             or (request is not None and request.last)
             # A suspect step may be run once more, be skipped, or halt the job.
             or (rerun is not None and rerun.step - 1 <= step <= rerun.step)
+            # Only a rerun from the same weights can convict a GPU that errs now and then.
+            or self._assignment.spec.clock.now() < self._assignment.snapshots.watch_until
         )
 
     def _has_unreported_save(self, step: int) -> bool:
@@ -497,8 +530,7 @@ class Steps:
 
     def lacks_snapshot(self, step: int) -> bool:
         """Return whether the job takes snapshots, but has none as new as `step`."""
-        are_on = self._snapshots is not None and self._snapshots.are_on
-        return are_on and self._schedule.newest < step
+        return self._takes_snapshots and self._schedule.newest < step
 
     def commit_now(self) -> None:
         """Wait until all ranks have a snapshot of the newest step. All ranks must call this."""
@@ -524,6 +556,8 @@ class Steps:
         tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
         if self._saves.unsaved:
             values[UNSAVED] = sorted(self._saves.unsaved)
+        if self._saves.unfinalized and not (self._owes_checkpoint or self._is_retrying):
+            values[BEING_SAVED] = self._saves.unfinalized[-1]
         self._own.add_to(values, tensors)
         self._files.add_to(values)
         unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
@@ -532,19 +566,14 @@ class Steps:
     def _proof(self) -> Future[Any] | None:
         """Return what must succeed before the agent gets the snapshot that is being taken."""
         # Without a pending vote, one has just been counted.
-        if (vote := self._vote) is None or not self._reruns.has_policy:
+        if (vote := self._vote) is None or not self._judges_losses:
             return vote if self._may_stay else None
-
-        def withhold_if_suspect() -> None:
-            if self._first_suspect(vote.result().news):
-                raise _Withheld
-
-        return self.votes.then(withhold_if_suspect)
+        return self._suspects.proof(lambda: readings_in(vote.result().news))
 
     def complete_snapshots(self) -> None:
         """Wait until the agents have all snapshots before a suspect step. All ranks call this."""
         assert self._snapshots is not None
-        with suppress(_Withheld):
+        with suppress(Withheld):
             self._snapshots.wait()
         self.votes.cast("snapshots complete").result()
 
@@ -553,16 +582,10 @@ class Steps:
         self._exchange_metrics("reading")
         return self._reports.newest
 
-    def _first_suspect(self, news: bytes) -> tuple[Verdict, Reading] | None:
-        can_repeat = self._snapshots is not None and self._snapshots.are_on
-        for reading in readings_in(news):
-            if found := self._reruns.objection_to(reading, can_repeat=can_repeat):
-                return found, reading
-        return None
-
     def _receive_metrics(self, news: bytes) -> None:
         """Take in a vote's news. If a step in it must be abandoned, this never returns."""
-        if suspect := self._first_suspect(news):
+        if suspect := self._suspects.to_abandon(readings_in(news)):
+            self._finish_earlier_save()
             self._reruns.carry_out(*suspect)
         self._reports.receive(news)
 
@@ -607,6 +630,56 @@ class Steps:
         self._reports.wait_for_gpu()
         self.votes.wait_for_gpu()
 
+    # Suspect steps.
+
+    @property
+    def _takes_snapshots(self) -> bool:
+        return self._snapshots is not None and self._snapshots.are_on
+
+    @property
+    def _may_rerun_spike(self) -> bool:
+        """Whether the running step could yet turn out to be a spike that is rerun."""
+        newest = self._reports.newest
+        is_in_step = self._start_seconds > 0 and not self._has_trained
+        may_be_warm = newest.bounds is not None if newest else self._assignment.plan.resume_step > 0
+        return self._judges_losses and self._takes_snapshots and is_in_step and may_be_warm
+
+    def _objection_to(self, reading: Reading) -> Verdict | None:
+        return self._reruns.objection_to(reading, can_repeat=self._takes_snapshots)
+
+    def _veto(self) -> str:
+        """Return this rank's reason against a rerun that the user has not asked for, or ""."""
+        assert self._snapshots is not None
+        if self._snapshots.problem or self._check.doubts_snapshots:
+            return "the job cannot rely on its snapshots"
+        if self._assignment.snapshots.trial and not self._reports.has_committed:
+            return "a rerun would revert the update that is on trial"
+        start_seconds = max(self._start_seconds, self._assignment.snapshots.start_seconds)
+        restart_seconds = start_seconds + self._reports.uncommitted_seconds
+        why = self._vetoes.why_not_now(self._loop.seconds_left, restart_seconds)
+        return why or self._vetoes.why_inexact(self._state)
+
+    def _vetoed(self, reading: Reading, why: str) -> None:
+        self._raise_held_error()
+        if why != self._last_veto and self._assignment.rank == 0:
+            print(f"WARNING: No rerun checks the GPUs, because {why}, although {reading}.")
+        self._last_veto = why
+
+    def _raise_held_error(self) -> None:
+        """Raise Megatron's error for a NaN after all, since no rerun or policy deals with it."""
+        if not self._assignment.config.rerun.has_policy and self._held_error:
+            raise self._held_error
+
+    def _finish_earlier_save(self) -> None:
+        """Complete an asynchronous save, which the restart of the ranks would cut short."""
+        with self._watch.during(Activity.SAVING):
+            if self._loop.is_saving:
+                self._loop.finish_saving()
+            if self._saves.unfinalized:
+                self._report(self._saves.unfinalized[-1], is_saved=True)
+                self._saves.report_finalized()
+                self._saves.wait_for_reports()
+
     # Checkpoints, and the end.
 
     def _save(self) -> None:
@@ -627,13 +700,15 @@ class Steps:
 
     def _save_if_owed(self) -> None:
         # An asynchronous save may have ended after the snapshot, and must not be overwritten.
-        is_owed = self._owes_checkpoint and not self._saves.exists(self._done)
+        step = self._done if self._being_saved is None else self._being_saved
+        is_owed = self._owes_checkpoint and not self._saves.exists(step)
         self._owes_checkpoint = False
         if is_owed or self._assignment.snapshots.saves_first:
             self._save_extra()
 
     def loop_exits(self) -> None:
         """Secure the checkpoint with which the job exits early."""
+        self._vetoes.is_ending = True
         self._secure_last_save()
         self._files.finish()
 
@@ -690,6 +765,7 @@ class Steps:
     def script_ended(self) -> None:
         """Wait until the script has ended normally on all ranks, and report the remaining steps."""
         assignment = self._assignment
+        self._vetoes.is_ending = True
         self._watch.show(Activity.SAVING)
         self._count_vote()
         # Without --save the last step is stored nowhere, so guests must stop before it is reported.

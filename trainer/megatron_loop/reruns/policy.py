@@ -41,9 +41,9 @@ class Policy:
         if reading.kind is None:
             return None
         can_repeat = can_repeat and self.settings.enabled
-        if self.covers(reading) and (chosen := self._as_chosen(reading, can_repeat=can_repeat)):
-            return chosen
-        return _REPEAT if can_repeat and reading.wants_rerun else None
+        if can_repeat and reading.wants_rerun:
+            return _REPEAT
+        return self._as_chosen(reading, can_repeat=can_repeat) if self.covers(reading) else None
 
     def in_rerun(self, reading: Reading) -> Reading:
         """Judge a repeated step by the threshold that has caused its rerun.

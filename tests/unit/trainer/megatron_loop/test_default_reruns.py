@@ -65,6 +65,7 @@ def test_a_policy_applies_at_once_if_reruns_are_off():
 def test_a_huge_norm_is_rerun_during_a_smaller_spike(choice):
     job = Job(on_correct_result=choice)
     job.reruns(4.0)
+    job.reruns(4.0)
     reading = job.read(4.0, 5e11)
     assert reading.kind == "grad_norm"
     assert job.policy.at_first_sight(reading, can_repeat=True).remedy is Remedy.REDO

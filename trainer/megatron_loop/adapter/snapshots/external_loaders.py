@@ -56,6 +56,13 @@ class ExternalLoaders:
         self._loaded_ranks = 0
         self._savable: list[Any] = []
         """The training iterators whose state Megatron can write to a checkpoint."""
+        self._external: list[Any] = []
+        """The training iterators that do not start at the number of consumed samples."""
+
+    @property
+    def can_restore(self) -> bool:
+        """Whether training would continue with the right samples after a recovery."""
+        return all(isinstance(it, _Tracked) and it.has_state for it in self._external)
 
     @property
     def lacks_savable_position(self) -> bool:
@@ -84,10 +91,11 @@ class ExternalLoaders:
                 if self._loaded:
                     self._restore(tracked, self._loaded.pop(0))
             iterator.iterable = self._tracked.get(id(iterable), iterable)
-        has_state = all(isinstance(train.iterable, _Tracked) for train in _flat(iterators[0]))
+        if is_external:
+            self._external += [train.iterable for train in _flat(iterators[0])]
         # The modules of a MIMO model have loaders of their own, on the first and the last ranks.
         speaks = torch.distributed.get_rank() in (0, torch.distributed.get_world_size() - 1)
-        if is_external and not has_state and speaks:
+        if not self.can_restore and speaks:
             _warn(
                 "The external data loader has no state that everstep can restore. Give its "
                 f"iterator the methods save_state() and restore_state(state). {_CONSEQUENCE}"

@@ -87,6 +87,11 @@ class ReplicaLoaders:
         """Whether a snapshot would now lose a position that a checkpoint can keep."""
         return any(own.lacks_savable_position for own in self._tracked.values())
 
+    @property
+    def can_restore(self) -> bool:
+        """Whether training would continue with the right samples after a recovery."""
+        return all(own.can_restore for own in self._tracked.values())
+
     def positions(self) -> dict[int, Any]:
         """Return the read positions of each replica's data loaders, for a snapshot."""
         return {replica: own.positions()["positions"] for replica, own in self._tracked.items()}

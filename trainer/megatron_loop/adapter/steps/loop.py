@@ -5,6 +5,7 @@ Except in a save, this module launches no kernel or collective, and never waits 
 
 from __future__ import annotations
 
+import math
 import time
 import traceback
 from abc import ABC, abstractmethod
@@ -143,6 +144,18 @@ class TrainingLoop(ABC):
     def is_saving(self) -> bool:
         """Whether an asynchronous save is in progress. All ranks get the same answer."""
         return self._library.is_saving()
+
+    @property
+    def seconds_left(self) -> float:
+        """The time until any rank may find that --exit-duration-in-mins is over."""
+        minutes = self._library.training_settings()[-1].exit_duration_in_mins or math.inf
+        return 60 * minutes - (time.time() - self._job_started + CLOCK_SKEW_SECONDS)  # noqa: TID251
+
+    def do_flags_save(self, iteration: int) -> bool:
+        """Return whether the flags explain a save, which a script or fork may also decide on."""
+        interval = self._library.arguments().save_interval
+        is_periodic = bool(interval) and iteration % interval == 0
+        return is_periodic or self._do_flags_exit(iteration) or self._is_finished()
 
     @abstractmethod
     def save(self) -> None:
@@ -291,8 +304,7 @@ class TrainingLoop(ABC):
         flags = self._library.training_settings()[-1]
         if flags.exit_interval and iteration % flags.exit_interval == 0:
             return True
-        seconds = time.time() - self._job_started + CLOCK_SKEW_SECONDS  # noqa: TID251
-        if flags.exit_duration_in_mins and seconds > 60 * flags.exit_duration_in_mins:
+        if self.seconds_left < 0:
             return True
         return iteration in (
             getattr(self._library.arguments(), "phase_transition_iterations", None) or ()

@@ -1,0 +1,45 @@
+"""A rank's reasons against a rerun that the user has not asked for."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from everstep.trainer.megatron_loop.adapter import repeatability
+from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
+from everstep.trainer.megatron_loop.base import sigterm
+
+MOST_STARTS: Final = 4
+"""The time that the reruns of a spike may take, in starts of the ranks with their repeated steps.
+"""
+
+
+class Vetoes:
+    """Create this before the data loaders. Each reason is a clause that fits after "because"."""
+
+    def __init__(self) -> None:
+        self.is_ending = False
+        """Whether the loop has decided to exit, or the job was told to. Any thread may set it."""
+        self.is_in_unknown_save = False
+        """Whether the script saves for a reason of its own, which may not come again."""
+        self._data = repeatability.TrainingData()
+        self._data.find()
+        self._why_random: str | None = None
+
+    def why_not_now(self, seconds_left: float, restart_seconds: float) -> str:
+        """Return how a rerun could cost the job a save or an exit, or ""."""
+        if self.is_ending or sigterm.handled.is_set():
+            return "the job is ending"
+        if seconds_left < MOST_STARTS * restart_seconds:
+            return "the time of --exit-duration-in-mins is nearly over"
+        if self.is_in_unknown_save:
+            return "the script is saving a checkpoint that no flag asks for"
+        return ""
+
+    def why_inexact(self, state: TrainingState) -> str:
+        """Return how a rerun could change the job's samples or random numbers, or ""."""
+        if not state.loaders.can_restore:
+            return "the position of the external data loader cannot be restored"
+        if self._why_random is None:
+            why = repeatability.why_start_is_random(state.model)
+            self._why_random = why or self._data.why_samples_vary()
+        return self._why_random
