@@ -173,8 +173,9 @@ def _lost_gpus(job: JobSnapshot) -> tuple[LostGpu, ...]:
             failure.at,
             failure.kind,
             str(failure.first_gpu) if failure.first_gpu else None,
+            fault,
         )
-        for failure in (failed.failure for failed in job.failures)
+        for failure, fault in ((failed.failure, failed.fault) for failed in job.failures)
         if (id := failure.device) not in ready and failure.subject
     }
     for node in job.nodes:

@@ -24,6 +24,7 @@ REQUEUE_SECONDS: Final = 3600.0
 """The time that a scheduler gets to start a saved job again."""
 _SCHEDULER: Final = "the scheduler (`squeue`, `kubectl get pods`)"
 _LAUNCH: Final = "launch the job again"
+_HEAL: Final = "`everstep inject RUN_DIR heal`"
 _REPAIR_STORAGE: Final = "Repair the checkpoint storage, or free space on it."
 _REMEDIES: Final[dict[str, str]] = {
     ErrorKind.EXCEPTION: "Fix the error in the script, its flags or its data.",
@@ -103,7 +104,7 @@ def _while_training(status: JobStatus) -> tuple[Urgency, str]:
     if last is None:
         return Urgency.NONE, ""
     advice = "The job has recovered by itself."
-    if last.device and last.kind in tuple(FaultKind):
+    if last.device and last.kind in tuple(FaultKind) and not last.fault:
         advice += f" If {last.where} fails again, run `everstep health check` there."
     return Urgency.NONE, advice
 
@@ -191,9 +192,11 @@ def _with_hosts(status: JobStatus, devices: Iterable[str]) -> str:
 
 def _lost_hardware(status: JobStatus) -> Iterator[str]:
     yield from _broken_hardware(status)
-    if suspect := [
-        on_host(it.device, it.host) for it in status.lost_gpus if it.kind in OF_PROCESSES
-    ]:
+    injected = [on_host(it.device, it.host) for it in status.lost_gpus if it.fault]
+    if injected and status.condition not in ENDED:
+        yield f"An injected fault has taken GPU {', '.join(few(injected))}. End it with {_HEAL}."
+    real = (it for it in status.lost_gpus if not it.fault)
+    if suspect := [on_host(it.device, it.host) for it in real if it.kind in OF_PROCESSES]:
         yield f"Test GPU {', '.join(few(suspect))} with `everstep health check`."
 
 
@@ -201,6 +204,8 @@ def _broken_hardware(status: JobStatus) -> Iterator[str]:
     nodes, broken = dict[str, None](), []
     culprits = dict[str, None]()
     for gpu in status.lost_gpus:
+        if gpu.fault:
+            continue
         if gpu.kind == FaultKind.NODE_LOST:
             nodes[on_host(gpu.device.partition("/")[0], gpu.host)] = None
         elif gpu.first_gpu:
@@ -217,6 +222,8 @@ def _broken_hardware(status: JobStatus) -> Iterator[str]:
 
 def _suspects(status: JobStatus) -> Iterator[str]:
     """Advise on the GPUs that still exist, but that the job distrusts."""
+    if names := _with_hosts(status, status.injected_suspects):
+        yield f"A fault was injected into GPU {names}, so first try {_HEAL}."
     of_links = [ban for ban in status.bans if ban.source in (Source.PAIR_TEST, Source.TRIAL)]
     cut_off = {gpu.partition("/")[0] for ban in of_links if not ban.is_guess for gpu in ban.devices}
     if names := _with_hosts(status, sorted(cut_off)):

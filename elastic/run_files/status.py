@@ -56,6 +56,8 @@ class LostGpu(msgspec.Struct, frozen=True):
     kind: str | None = None
     first_gpu: str | None = None
     """The GPU whose error has taken the whole node, if one has."""
+    fault: int | None = None
+    """The number of the injected fault that has taken it, or None if the loss is real."""
 
 
 class JobStatus(msgspec.Struct, frozen=True):
@@ -179,6 +181,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """What a resume has reset of the state in the script's own files, if anything."""
     slowdown: Slowdown | None = None
     """The step times, if the job is well below its full speed with all GPUs, or ended that way."""
+    injected_suspects: tuple[str, ...] = ()
+    """The slow, degraded or quarantined GPUs in which an injected fault has fired."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -279,6 +283,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         missing_workers=0 if stats.members else max(0, stats.workers - ready),
         waits_until=stats.waits_until or None if condition not in ENDED else None,
         snapshot_on_disk=stats.written.step if stats.written else None,
+        injected_suspects=_injected_suspects(stats),
         degraded_gpus=tuple(
             gpu
             for node in stats.ready
@@ -286,6 +291,11 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
             if gpu not in stats.lost
         ),
     )
+
+
+def _injected_suspects(stats: JobStats) -> tuple[str, ...]:
+    suspects = {*stats.slow, *stats.quarantined}.union(*stats.degraded.values())
+    return tuple(gpu for gpu in stats.injected if gpu in suspects)
 
 
 def _shown_incidents(incidents: Sequence[Incident]) -> tuple[Incident, ...]:
@@ -301,7 +311,14 @@ def _lost_gpu(device: str, cause: FailureEntry | WorkersReadyEntry) -> LostGpu:
     first_gpu = cause.first_gpu or None
     uuid = cause.gpu if first_gpu in (None, device) else None
     return LostGpu(
-        device, cause.host or None, cause.evidence, uuid or None, cause.at, cause.kind, first_gpu
+        device,
+        cause.host or None,
+        cause.evidence,
+        uuid or None,
+        cause.at,
+        cause.kind,
+        first_gpu,
+        cause.fault,
     )
 
 

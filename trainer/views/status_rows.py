@@ -257,6 +257,7 @@ def _lost_gpus(status: JobStatus, now: float) -> Iterator[str]:
     for gpu in status.lost_gpus[:SHOWN_GPUS]:
         where = (f" on {gpu.host}" if gpu.host else "") + (f" ({gpu.uuid})" if gpu.uuid else "")
         when = f", {duration(max(0.0, now - gpu.since))} ago" if gpu.since else ""
-        yield f"{gpu.device}{where}{when}: {gist(gpu.reason)}"
+        fault = f", injected fault {gpu.fault}" if gpu.fault else ""
+        yield f"{gpu.device}{where}{when}{fault}: {gist(gpu.reason)}"
     if more := status.lost_gpus[SHOWN_GPUS:]:
         yield f"and {len(more)} more, which --json lists"
