@@ -16,6 +16,7 @@ import torch
 from msgspec.structs import replace
 
 from everstep.elastic.protocol.messages import RecoveryPhase, StepDone
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker.link import AgentLink
 from everstep.health.heartbeat import Activity
 from everstep.ntp.padded.guest_link import OneByOne, buffer_for
@@ -96,7 +97,8 @@ class GuestRank:
         """Compute this reduced-TP replica's gradients whenever the undamaged replicas start a
         step."""
         self._padded.mask_logits(self._model)
-        self._connect()
+        with debug_log.timed("connect to the full replicas"):
+            self._connect()
         keeper.evict()
         self._link.send(keeper.counts())
         self._link.send(self._assignment.phase_done(RecoveryPhase.RESUME))
@@ -137,7 +139,8 @@ class GuestRank:
         self._watch.profile(progress.step)
         began = clock.now()
         self._watch.show(Activity.COMPUTING, progress.step)
-        self._weights.receive()
+        with debug_log.timed("step %d: receive weights as a guest", progress.step):
+            self._weights.receive()
         full_count = self._loop.advance_to(progress, self._number)
         sums.clear()
         loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
@@ -150,7 +153,8 @@ class GuestRank:
         sums.keep_losses(reports, len(replicas.microbatch_range(full_count)))
         self._loop.count_step(replicas.total_count(full_count) * replicas.plan.micro_batch_size)
         self._watch.show(Activity.GRADIENT_SYNC)
-        self._gradients.send()
+        with debug_log.timed("step %d: send gradients as a guest", progress.step):
+            self._gradients.send()
         self._times[progress.step] = clock.now() - began, self._watch.own_seconds()
         self.has_computed = True
 

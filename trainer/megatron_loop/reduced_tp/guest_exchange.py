@@ -15,6 +15,7 @@ from typing import Any
 from torch import Tensor
 
 from everstep.elastic.protocol.messages import GuestsRefused, StepDone
+from everstep.elastic.run_files.debug_log import debug_log
 from everstep.elastic.worker.link import AgentLink
 from everstep.ntp.padded.guest_link import AllAtOnce
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
@@ -165,7 +166,8 @@ class GuestExchange(GuestCheck):
             GRADIENTS: self._shards.taken(of_gradient=True),
             SUMS: self._sums.taken(),
         }
-        link, routes = self._rendezvous.connect(flows)
+        with debug_log.timed("connect to the guests"):
+            link, routes = self._rendezvous.connect(flows)
         frozen, self._weights, self._gradients = (AllAtOnce(link, flow) for flow in routes)
         frozen.send()
         frozen.wait()
@@ -175,7 +177,8 @@ class GuestExchange(GuestCheck):
         self._order(step)
         self._buffers.collect(self._state.loss_scale)
         self._shards.stage()
-        self._weights.send()
+        with debug_log.timed("step %d: launch the sending of weights to guests", step):
+            self._weights.send()
         self._is_receiving = False
 
     def last_microbatch_begins(self) -> None:
@@ -185,7 +188,8 @@ class GuestExchange(GuestCheck):
         gradients that have already arrived are reused.
         """
         if not self._is_receiving:
-            self._gradients.receive()
+            with debug_log.timed("launch the receiving of gradients from guests"):
+                self._gradients.receive()
             self._soundness.rely_on_guests()
             self._is_receiving = True
 
@@ -197,7 +201,8 @@ class GuestExchange(GuestCheck):
 
     def gradients_reduced(self) -> None:
         """Add the guests' gradients to those of this rank."""
-        self._gradients.add(GRADIENTS)
+        with debug_log.timed("add the gradients of guests"):
+            self._gradients.add(GRADIENTS)
 
     def passes_ended(self, reports: Reports, full_count: int) -> None:
         """Add the guests' losses, unless the guests may have computed them with old settings."""
