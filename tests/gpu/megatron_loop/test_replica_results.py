@@ -19,22 +19,17 @@ NO_CHECK = "--no-check-for-nan-in-loss-and-grad"
 def ask_after_each_step(measured_from):
     """A patch: rank 0 writes the replicas' results of the previous step to a file."""
     from everstep.trainer.megatron_loop.rank.steps import Steps
-    from everstep.trainer.megatron_loop.reruns.evidence import Evidence
-
-    def create(steps, *given, plain=Steps.__init__, **named):
-        plain(steps, *given, **named)
-        steps.evidence = Evidence(steps._assignment, steps._guests.rerun_results)
 
     def step_logged(steps, step, logged, plain=Steps.step_logged):
         plain(steps, step, logged)
         if step + 1 == measured_from:
-            steps.evidence.measure_for(1e6)
-        replicas = steps.evidence.of(step - 1)
+            steps._reruns.evidence.measure_for(1e6)
+        replicas = steps._reruns.evidence.of(step - 1)
         if steps._assignment.rank == 0:
             results = [it.loss for it in replicas], [it.grad_norm for it in replicas]
             Path(f"results-{step - 1}").write_text(json.dumps(results))
 
-    Steps.__init__, Steps.step_logged = create, step_logged
+    Steps.step_logged = step_logged
 
 
 def check_results(job, replicas, *, norms_from):

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from torch import Tensor
 
@@ -67,7 +66,7 @@ class GuestCheck:
     def steps_reported(self, steps: Sequence[StepDone]) -> None:
         """Do nothing. Subclasses use this hook, which runs after finished steps are reported."""
 
-    def rerun_results(self, step: int = -1) -> list[Any]:
+    def rerun_results(self, step: int) -> list[RankResult]:
         """Return what each rank of the guests has computed in `step`. All ranks must call this."""
         return []
 
@@ -222,11 +221,9 @@ class GuestExchange(GuestCheck):
         """
         self._committed += steps if self._gives_orders else ()
 
-    def rerun_results(self, step: int = -1) -> list[Any]:
+    def rerun_results(self, step: int) -> list[RankResult]:
         """Ask the guests, which are waiting for their next order unless the job has ended."""
         assignment = self._assignment
-        if step < 0:
-            return [(0.0, 0.0)] * len(assignment.plan.guests)
         if self._are_dismissed:
             return [RankResult()] * (len(assignment.plan.placement) - assignment.world_size)
         if self._gives_orders:

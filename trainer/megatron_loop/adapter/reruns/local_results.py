@@ -62,8 +62,8 @@ class LocalResults:
     provided that the NaN reaches the step's loss or gradient norm, where all ranks see it.
     """
 
-    def __init__(self, is_measured: Callable[[int], bool] | int | None) -> None:
-        self._is_measured = is_measured if callable(is_measured) else lambda it: it == is_measured
+    def __init__(self, is_measured: Callable[[int], bool]) -> None:
+        self._is_measured = is_measured
         self._norms = LocalNorms()
         self._runs = deque[_Run](maxlen=STEPS_KEPT)
         self.error: RuntimeError | None = None
@@ -135,14 +135,6 @@ class LocalResults:
             RankResult(loss_sum, terms, norm if has_norm else None)
             for loss_sum, terms, norm, has_norm in rows.tolist()
         ]
-
-    def of_groups(self, own: int, groups: int) -> list[tuple[float, float]]:
-        """Return the loss and gradient norm of each group of ranks. All ranks must call this."""
-        rows = torch.zeros(groups, 3, dtype=torch.float64, device="cpu")
-        total, count, norm = self.own(self._runs[-1].step)
-        rows[own] = rows.new_tensor([total, count, (norm or 0.0) ** 2])
-        dist.all_reduce(rows := rows.cuda())
-        return [(total / (count or 1), math.sqrt(square)) for total, count, square in rows.tolist()]
 
     def _validate(self, validate: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
         result = given[0] if given else named.get("result")

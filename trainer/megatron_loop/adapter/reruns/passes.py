@@ -147,7 +147,9 @@ class RepeatedRuns:
         self.recorder.stop()
         machine, runs = call.arguments["self"], call()
         is_rerun = (machine.mode.name, machine.state.name) == _RERUN
-        if runs and (is_rerun or self.is_repeated()):
+        # The trace of a rejected run stays, because an intermittent error may spare the next one.
+        is_recorded = not is_rerun if self.is_repeated() else is_rerun
+        if runs and is_recorded:
             self.recorder.start()
         return runs
 
