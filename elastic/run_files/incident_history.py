@@ -251,6 +251,7 @@ class IncidentHistory:
         """Count another occurrence of an incident, which makes it the newest."""
         incident = case.incident
         incident.times += 1
+        incident.fault = incident.fault and new.incident.fault
         incident.seconds, incident.response = None, new.incident.response
         incident.failed_at = new.incident.failed_at or incident.failed_at
         case.generation, case.failure_ids = new.generation, new.failure_ids
@@ -308,6 +309,7 @@ def _of_failure(failure: FailureEntry, loop: str) -> Incident:
         stopped_training=stops,
         response="" if stops else "was not interrupted",
         failed_at=failure.at,
+        fault=failure.fault,
     )
     if failure.kind == FaultKind.NODE_LOST and found.device:
         # Each of the node's workers has an entry, but none of their GPUs is to blame.
@@ -393,6 +395,11 @@ def _merge(case: _Case, new: _Case) -> None:
         old.at, old.step = found.at, found.step
     old.others |= {it.device: it.host for it in (old, found) if it.device} | found.others
     is_elsewhere = found.device not in (None, old.device)
+    # An injected fault explains its GPU's symptoms, but no real error of the hardware.
+    if new.weight > case.weight and (is_elsewhere or new.weight >= _Weight.HARDWARE):
+        old.fault = found.fault
+    elif not is_elsewhere and case.weight < _Weight.HARDWARE:
+        old.fault = old.fault or found.fault
     if new.weight > case.weight:
         case.weight, old.kind = new.weight, found.kind
         # The controller's verdict only classifies an error that is already described.
