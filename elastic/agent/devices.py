@@ -42,7 +42,7 @@ from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.health.classify import Fenced, Signal, classify
 from everstep.health.events import DeviceId, FailureEvent, FaultKind, Severity
 from everstep.health.hardware import Cleared, Dropped, HardwareHealth
-from everstep.health.signals import HardwareSignal
+from everstep.health.signals import HardwareSignal, may_be_from_neighbor
 
 FIRST_RETRY_SECONDS = 2.0
 MAX_RETRY_SECONDS = 600.0
@@ -351,8 +351,8 @@ class NodeDevices:
         )
 
     def _count(self, failure: FailureEvent) -> None:
-        """Count a device's failure, unless it is another report of an earlier failure."""
-        if not failure.same_as:
+        """Count a device's failure, unless it repeats an earlier report or may be a neighbor's."""
+        if not (failure.same_as or may_be_from_neighbor(failure.signals, failure.severity)):
             self._failures[failure.device, failure.kind] += 1
 
     def _readmit(self, id: DeviceId) -> list[Effect]:

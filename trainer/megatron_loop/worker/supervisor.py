@@ -295,7 +295,8 @@ class Supervisor:
                 return
         status = status_behind_shell(code) if self._config.script.wrapper else code
         ended = restarts.RankEnded(describe_exit(status), by_sigkill=status == -signal.SIGKILL)
-        if -status in CRASH_SIGNALS and (error := self._network_error(status)):
+        has_crashed = status > 0 or -status in CRASH_SIGNALS
+        if has_crashed and (error := self._network_error(status)):
             ended = restarts.RankEnded(error, by_network=True)
         if self._restarts.is_failure(ended):
             exit_like_child(status)
