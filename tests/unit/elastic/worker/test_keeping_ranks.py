@@ -196,6 +196,7 @@ def test_a_failure_shortens_the_time_that_a_command_has_after_sigterm():
     [
         (AnomalyKind.SPIKE, None, (), 5, InPlaceFailed),
         (AnomalyKind.SPIKE, Mock(step=5), (), 5, Anomaly),
+        (AnomalyKind.SPIKE, Mock(step=4), (), 5, Anomaly),
         (AnomalyKind.NAN, None, (4,), 5, Anomaly),
         (AnomalyKind.SPIKE, None, (), 3, Anomaly),
         (AnomalyKind.WEIGHTS, Mock(step=5), (4,), 3, InPlaceFailed),
