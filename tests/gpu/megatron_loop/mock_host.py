@@ -70,6 +70,7 @@ class Host:
             link.symlink_to(switch / address)
         (self._nic / "ports/1").mkdir(parents=True)
         (self._nic / "ports/1/state").write_text("4: ACTIVE\n")
+        (self._nic / "ports/1/rate").write_text("400 Gb/sec (4X NDR)\n")
 
     def gpu_falls_off_the_bus(self):
         self._gpus.kill_gpu(0)
@@ -104,6 +105,9 @@ class Host:
     def nic_dies(self):
         self._gpus.break_link([1])
         (self._nic / "ports/1/state").write_text("1: DOWN\n")
+
+    def port_loses_lanes(self):
+        (self._nic / "ports/1/rate").write_text("100 Gb/sec (1X NDR)\n")
 
     def gpu_overheats(self):
         self._nvml.write({"value.1.margin": 0})

@@ -35,6 +35,7 @@ CAUSES = (
     (Host.hbm_row_is_remapped, "XID 63", {1}),
     (Host.gpu_dies_unreported, "CUDA error", {1}),
     (Host.nic_dies, "a network port is down", {1}),
+    (Host.port_loses_lanes, "below its earlier rate", {1}),
     (Host.gpu_overheats, "temperature limit", {1}),
     (Host.ssd_fails, "read-only", {0, 1}),
     (Host.pcie_board_fails, "XID 79", {0, 1}),
@@ -103,7 +104,7 @@ class Cluster(ExitStack):
 
 def meet(cluster, node, cause, evidence, gpus):
     job = cluster.job
-    if cause is Host.nic_dies:
+    if cause in (Host.nic_dies, Host.port_loses_lanes):
         # The probe watches only ports that it has seen up.
         wanted = {"node": node, "probe": "network cards", "state": "well"}.items()
         cluster.entry("probe", cluster.probes_before_boot[node], lambda it: wanted <= it.items())
