@@ -75,6 +75,7 @@ from everstep.trainer.megatron_loop.snapshots.snapshots import SmallState, Snaps
 from everstep.trainer.megatron_loop.votes.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
+from everstep.trainer.numerics.spike import FIRST_VALUES
 
 SAVE, EXIT, PAUSE = "save", "exit", "pause"
 UNSAVED = "unsaved iterations"
@@ -639,9 +640,8 @@ class Steps:
     @property
     def _may_rerun_spike(self) -> bool:
         """Whether the running step could yet turn out to be a spike that is rerun."""
-        newest = self._reports.newest
         is_in_step = self._start_seconds > 0 and not self._has_trained
-        may_be_warm = newest.bounds is not None if newest else self._assignment.plan.resume_step > 0
+        may_be_warm = self._done >= min(self._assignment.config.spike.window, FIRST_VALUES)
         return self._judges_losses and self._takes_snapshots and is_in_step and may_be_warm
 
     def _objection_to(self, reading: Reading) -> Verdict | None:
