@@ -22,6 +22,7 @@ def saved_iteration(job):
     return int((job.folder / "saved/latest_checkpointed_iteration.txt").read_text())
 
 
+@pytest.mark.chaos
 def test_a_transient_error_is_redone_and_a_wrong_gpu_is_fenced(stock, tmp_path):
     faults = [wrong(2), wrong(4, replica=1, persistent=True)]
     job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=faults)
