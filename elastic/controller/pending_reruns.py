@@ -37,9 +37,8 @@ class PendingReruns:
 
     @property
     def devices(self) -> frozenset[DeviceId]:
-        """The GPUs suspected of computing a step wrongly. Other GPUs must rerun that step."""
-        suspects = self.open.suspects if self.open is not None else ()
-        return frozenset(member.device for member in suspects)
+        """The GPUs without which the next plan must rerun a step."""
+        return self.open.sitting_out if self.open is not None else frozenset()
 
     def order(self, rerun: PendingRerun | None) -> None:
         """Have the next plan rerun this step, or none."""
@@ -79,7 +78,7 @@ class PendingReruns:
         avoids those GPUs. This call clears the pending rerun and any pending rollback.
         """
         if self.open is not None:
-            devices = self.devices
+            devices = {member.device for member in self.open.suspects}
             pending_rerun = dataclasses.replace(
                 self.open,
                 suspects=tuple(workers[device] for device in sorted(devices) if device in workers),

@@ -71,3 +71,5 @@ class WrongRun(NamedTuple):
     """These two are 0 unless they are known and finite."""
     is_rejected: bool = True
     """Whether a check of Megatron's found it, rather than the loss curve."""
+    is_huge: bool = True
+    """Whether it was not finite, or far beyond the spikes that data commonly causes."""

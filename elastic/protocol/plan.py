@@ -91,8 +91,10 @@ class PendingRerun:
     """False if earlier steps had to be repeated, which nondeterministic kernels do differently."""
     is_counted: bool = False
     """Whether that run already counts as a transient error."""
-    is_relapse: bool = False
-    """Whether an earlier step passed without the suspects, and they failed again on returning."""
+    control: tuple[DeviceId, ...] = ()
+    """Other GPUs without which the job has the same smaller layout as without the suspects."""
+    is_control: bool = False
+    """Whether those sit out instead, so that the suspects meet that layout's random numbers."""
     is_settled: bool = False
     """Whether other GPUs have confirmed the result, so that this run is the one to keep."""
 
@@ -100,6 +102,18 @@ class PendingRerun:
     def tests_gpus(self) -> bool:
         """Whether the step was to run without some GPUs, whose workers may have ended since."""
         return bool(self.suspects) or self.has_moved
+
+    @property
+    def sitting_out(self) -> frozenset[DeviceId]:
+        """The GPUs that should take no part in the rerun."""
+        suspects = (member.device for member in self.suspects)
+        return frozenset(self.control if self.is_control else suspects)
+
+    @property
+    def lacks_control(self) -> bool:
+        """Whether only other GPUs have run the step in this layout, though the suspects could."""
+        is_elsewhere = self.has_moved and not self.has_same_layout
+        return is_elsewhere and bool(self.control) and not self.is_control
 
 
 @dataclass(frozen=True, slots=True)

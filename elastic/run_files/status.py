@@ -183,6 +183,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The step times, if the job is well below its full speed with all GPUs, or ended that way."""
     injected_suspects: tuple[str, ...] = ()
     """The slow, degraded or quarantined GPUs in which an injected fault has fired."""
+    watch_until: float | None = None
+    """The Unix time until which every step gets a snapshot, to trace the next transient error."""
 
 
 def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStatus:
@@ -196,6 +198,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     failed = max(stats.failed_saves.values(), key=attrgetter("at"), default=None)
     seconds = stats.time_breakdown.seconds(now)
     placed = set(stats.members.values())
+    watch_until = plan.watch_until or 0.0 if plan else 0.0
     progress = stats.recent.progress(stats.updated.get("train.steps", steps))
     if progress is not None and condition in ENDED:
         progress = msgspec.structs.replace(progress, seconds_left=None)
@@ -284,6 +287,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         waits_until=stats.waits_until or None if condition not in ENDED else None,
         snapshot_on_disk=stats.written.step if stats.written else None,
         injected_suspects=_injected_suspects(stats),
+        watch_until=watch_until if watch_until > now and condition not in ENDED else None,
         degraded_gpus=tuple(
             gpu
             for node in stats.ready

@@ -198,6 +198,9 @@ def _snapshot_rows(status: JobStatus) -> Rows:
     copies, interval = status.snapshot_copies, status.snapshot_interval
     cause = status.snapshot_interval_cause
     yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots, cause)
+    if copies and status.watch_until is not None:
+        how = f"a snapshot after every iteration until {time_of_day(status.watch_until)}"
+        yield "close watch", f"{how}, because wrong results have vanished in their reruns"
     if copies and status.snapshot_buffers:
         cost = f"{copies * status.snapshot_buffers} copies of the state in host memory"
         if status.snapshot_overhead is not None:

@@ -61,9 +61,14 @@ def cleared_by(found: Blame, errors: Sequence[ErrorCountedEntry]) -> set[str]:
 
 
 def suspicious_since(errors: Sequence[ErrorCountedEntry], training: Set[str]) -> float | None:
-    """Return the latest time since which one of the `training` GPUs may have had two errors."""
+    """Return the latest time since which one of the `training` GPUs may have had two errors.
+
+    The ordinary spikes that a healthy job sees vanish are not worth the snapshots.
+    """
     later: set[str] = set()
     for error in reversed(errors):
+        if not (error.is_exact or error.is_huge):
+            continue
         gpus = training & set(error.gpus) if error.gpus else training
         if not later.isdisjoint(gpus):
             return error.seen_at

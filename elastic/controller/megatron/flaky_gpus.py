@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from typing import Final
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.protocol.anomalies import WrongRun
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import ErrorCountedEntry
@@ -84,12 +85,13 @@ class FlakyGpus:
         anomaly: Anomaly,
         plan: Plan,
         now: float,
-        sources: Collection[DeviceId] | None,
+        seen: WrongRun,
         *,
         is_exact: bool,
         has_repeated: bool = False,
     ) -> list[Effect]:
-        """Count an error against its `sources`, which are as in `WrongRun`."""
+        """Count the error that was `seen` against its sources, unless it takes several."""
+        sources = seen.sources
         if sources is not None and not sources:
             return []
         names = self._names()
@@ -100,6 +102,7 @@ class FlakyGpus:
             share=_share_of(set(sources or ()), plan),
             is_exact=is_exact,
             has_repeated=has_repeated,
+            is_huge=seen.is_huge,
         )
         self._add([error], now)
         earlier = [it for it in self._errors(now) if it.anomaly != anomaly.id]
@@ -160,11 +163,10 @@ class FlakyGpus:
             del part[len(part) // 2 :]
         return part
 
-    def have_repeated(self, devices: Collection[DeviceId], now: float) -> bool:
-        """Return whether the last error had repeated on these GPUs, and was gone without them."""
-        names = self._names()
-        gpus = {names[device] for device in devices}
-        return any(it.has_repeated and gpus.issubset(it.gpus) for it in self._errors(now)[-1:])
+    def has_counted(self, generation: int, step: int) -> bool:
+        """Return whether an error was counted for a step of this plan."""
+        errors = self._policy.record.transients
+        return any(it.anomaly.startswith(f"{generation}.{step}.") for it in errors)
 
     def hand_to(self, plan: Plan, now: float) -> Plan:
         """Have the ranks of `plan` prepare for the next error, if one of their GPUs is suspect."""

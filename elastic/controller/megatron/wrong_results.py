@@ -33,8 +33,6 @@ from everstep.health.events import DeviceId
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
 MOST_PARTS: Final = 8
 """The number of reruns in which suspects may take turns, if the job cannot spare them all."""
-RELAPSE_STEPS: Final = 2
-"""A GPU that fails within so many steps of its return has not just met another bad sample."""
 
 
 class WrongResults:
@@ -111,7 +109,6 @@ class WrongResults:
             seen=self._seen(anomaly, plan),
             layout=_layout_of(plan),
             is_counted=anomaly.diagnosis is Diagnosis.TRANSIENT,
-            is_relapse=anomaly.step < plan.resume_step + RELAPSE_STEPS,
         )
         suspects = {member.device for member in anomaly.suspects if anomaly.is_open}
         if last is None or last.step != anomaly.step:
@@ -119,15 +116,18 @@ class WrongResults:
             # the snapshot just before it, because others might reach it with other weights.
             is_unsure = self._policy.evidence.is_in_place or anomaly.is_between_snapshots
             return rerun if is_unsure else self._without(suspects, rerun, plan, now)
-        last = dataclasses.replace(last, failures=last.failures + 1, has_moved=False)
-        if anomaly.diagnosis is Diagnosis.CORRECT:
-            return dataclasses.replace(last, suspects=(), untested=(), is_settled=True)
-        if remaining := suspects.intersection(last.untested):
-            return self._without(remaining, last, plan, now)
-        rerun = dataclasses.replace(
-            rerun, since=last.since, failures=last.failures, is_relapse=last.is_relapse
+        again = dataclasses.replace(
+            last, failures=last.failures + 1, has_moved=False, is_control=False
         )
-        return self._without(suspects, rerun, plan, now)
+        if anomaly.diagnosis is Diagnosis.CORRECT:
+            return dataclasses.replace(again, suspects=(), untested=(), is_settled=True)
+        if last.lacks_control and anomaly.is_open and not suspects:
+            return dataclasses.replace(again, is_control=True)
+        if last.has_moved and (remaining := suspects.intersection(last.untested)):
+            return self._without(remaining, again, plan, now)
+        rerun = dataclasses.replace(rerun, since=last.since, failures=again.failures)
+        rerun = self._without(suspects, rerun, plan, now)
+        return dataclasses.replace(rerun, control=()) if last.is_control else rerun
 
     def _without(
         self, suspects: set[DeviceId], rerun: PendingRerun, plan: Plan, now: float
@@ -139,7 +139,7 @@ class WrongResults:
         part = [device for group in groups for device in group]
         # If Megatron's checks fail in several replicas, no single GPU is to be found.
         if len(groups) == 1 or not rerun.seen.is_rejected:
-            half = [device for group in groups[: (len(groups) + 1) // 2] for device in group]
+            half = [device for group in groups[: max(1, len(groups) // 2)] for device in group]
             spared = self._flaky.sparable(half, now)
             part = spared if len(spared) * MOST_PARTS >= len(part) else part
         members = {member.device: member for member in plan.members}
@@ -147,8 +147,24 @@ class WrongResults:
             rerun,
             suspects=tuple(members[device] for device in part),
             untested=tuple(sorted(suspects.difference(part))),
-            is_relapse=rerun.is_relapse and self._flaky.have_repeated(suspects, now),
+            control=self._control_for(set(part), plan, rerun),
         )
+
+    def _control_for(
+        self, part: set[DeviceId], plan: Plan, rerun: PendingRerun
+    ) -> tuple[DeviceId, ...]:
+        """Return the GPUs to leave out so that the job is as small as without `part`, if it can."""
+        full = {member.device for _, member in plan.whole_placement}
+        idle = set(self._job.members.devices) - full
+        groups = groups_of(plan, self._job.shape, full)
+        others = [group for group in groups if part.isdisjoint(group)]
+        dropped = len(groups) - len(others)
+        if rerun.suspects:
+            # The suspects are taking turns, so `plan` itself already lacks as many.
+            dropped = 0
+        if not part <= full or dropped > len(others):
+            return ()
+        return tuple(sorted(idle.union(*others[:dropped])))
 
     def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
@@ -200,19 +216,18 @@ class WrongResults:
         is_redone = anomaly.remedy is Remedy.REDO
         if is_redone and anomaly.diagnosis is Diagnosis.TRANSIENT:
             # Megatron has rerun it in place.
-            return count(self._seen(anomaly, plan).sources, is_exact=True)
+            return count(self._seen(anomaly, plan), is_exact=True)
         if rerun is None or rerun.is_counted:
             return []
         if is_redone and anomaly.step < rerun.step:
             # The error on the way takes the place of this one, which nobody will look at again.
-            return count(rerun.seen.sources, is_exact=False)
+            return count(rerun.seen, is_exact=False)
         if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
             return []
         if rerun.has_moved:
             sources = *(member.device for member in rerun.suspects), *rerun.untested
-            is_proved = anomaly.diagnosis is Diagnosis.PERSISTENT
-            return count(sources, is_exact=is_proved, has_repeated=True)
-        return count(rerun.seen.sources, is_exact=rerun.has_same_weights and rerun.has_same_layout)
+            return count(rerun.seen._replace(sources=sources), is_exact=True, has_repeated=True)
+        return count(rerun.seen, is_exact=rerun.has_same_weights and rerun.has_same_layout)
 
     def _leave_corrupt_weights(self, anomaly: Anomaly, cause: str) -> list[Effect]:
         """Roll back without skipping any data, which is not to blame."""
@@ -241,7 +256,8 @@ class WrongResults:
     def restricting(self, situation: Situation) -> Situation:
         """Keep guests and the suspected GPUs out of a rerun."""
         rerun = None if self._job.pending_reruns.open else self._rerun
-        under_test = {it.device for it in rerun.suspects} if rerun and rerun.has_moved else set()
+        is_moved = rerun is not None and (rerun.has_moved or rerun.is_control)
+        under_test = rerun.sitting_out if rerun and is_moved else frozenset()
         is_pending = self._tests_gpus
         was_rejected = any(
             attempt.error.kind is ErrorKind.RESULT and attempt.step > self._states.committed
@@ -260,7 +276,9 @@ class WrongResults:
         """Leave an unfinished rerun to `plan`, which is about to be published."""
         pending, rerun = self._job.pending_reruns, self._rerun
         if pending.open is None and rerun is not None and rerun.step >= plan.resume_step:
-            pending.order(rerun)
+            # A failure may have come between the verdict and the step's commit.
+            has_counted = self._flaky.has_counted(max(self._job.plans), rerun.step)
+            pending.order(dataclasses.replace(rerun, is_counted=rerun.is_counted or has_counted))
         if (rerun := pending.open) is not None:
             is_first = all(map(plan.skips, range(plan.resume_step, rerun.step)))
             rerun = dataclasses.replace(

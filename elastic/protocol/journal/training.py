@@ -54,6 +54,8 @@ class ErrorCountedEntry(JournalEntry, frozen=True, kw_only=True, tag="error_coun
     """Whether other weights or random numbers are ruled out as the reason why it was gone."""
     has_repeated: bool
     """Whether it had repeated on these GPUs, and was gone only without some of them."""
+    is_huge: bool
+    """Whether it was not finite, or far beyond the spikes that data commonly causes."""
 
 
 class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):

@@ -29,6 +29,8 @@ BEYOND_ROUNDING: Final = 4.0
 """The factor between two spikes from the same state that no nondeterministic kernel explains."""
 BEYOND_DROPOUT: Final = 20.0
 """The same for two runs with other random numbers."""
+HUGE_RISE: Final = 1000.0
+"""The rise from which a vanished spike makes the job watch its GPUs closely. It blames none."""
 MOST_FAILURES: Final = 16
 """The number of wrong runs after which the diagnosis of a step is given up."""
 
@@ -93,7 +95,8 @@ class Run(NamedTuple):
         if self.kind in NOT_FINITE:
             return WrongRun(devices, is_rejected=False)
         point = self.reading.point
-        return WrongRun(devices, point.loss, point.grad_norm, is_rejected=False)
+        is_huge = max(self.reading.rise) >= HUGE_RISE
+        return WrongRun(devices, point.loss, point.grad_norm, is_rejected=False, is_huge=is_huge)
 
 
 @dataclass(frozen=True)
@@ -152,10 +155,13 @@ class _Case:
         return reading is not None and not math.isfinite(reading.point.grad_norm)
 
     @property
-    def blames_absent_gpus(self) -> bool:
-        """Whether only the absence of the suspects explains why the result is normal now."""
-        is_clear = self.is_exact or self.is_far_better or self.rerun.is_relapse
-        return self.rerun.has_moved and is_clear
+    def needs_control(self) -> bool:
+        """Whether other random numbers explain a better result as well as other GPUs do."""
+        return self.run.is_random and self.rerun.lacks_control
+
+    @property
+    def has_tried_to_move(self) -> bool:
+        return self.rerun.has_moved if self.rerun.is_control else self.rerun.tests_gpus
 
     def absent(self) -> tuple[Member, ...]:
         return self.rerun.suspects
@@ -187,6 +193,8 @@ class _Row(NamedTuple):
     suspects: Callable[[_Case], tuple[Member, ...]] = lambda _: ()
 
 
+_OTHER_MASKS: Final = "fewer replicas have other dropout masks, so the suspects try these too"
+
 _IF_NORMAL: Final = (
     _Row(
         lambda case: case.has_overflowed,
@@ -212,15 +220,16 @@ _IF_NORMAL: Final = (
         Remedy.CONTINUE,
         "the rerun was nearly a spike too, so rounding may explain the difference",
     ),
+    _Row(lambda case: case.needs_control, Diagnosis.UNDECIDED, Remedy.REDO, _OTHER_MASKS),
     _Row(
-        lambda case: case.blames_absent_gpus and not case.rerun.untested,
+        lambda case: case.rerun.has_moved and not case.rerun.untested,
         Diagnosis.PERSISTENT,
         Remedy.FENCE,
         "the result was wrong twice on the same GPUs, and correct on other GPUs",
         _Case.absent,
     ),
     _Row(
-        lambda case: case.blames_absent_gpus,
+        lambda case: case.rerun.has_moved,
         Diagnosis.PERSISTENT,
         Remedy.CONTINUE,
         "the result was wrong twice on the same GPUs, and correct without some of them",
@@ -249,6 +258,12 @@ _IF_WRONG: Final = (
         f"{MOST_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
     ),
     _Row(
+        lambda case: case.needs_control and case.is_far_better,
+        Diagnosis.UNDECIDED,
+        Remedy.REDO,
+        _OTHER_MASKS,
+    ),
+    _Row(
         lambda case: case.rerun.has_moved and case.is_far_better,
         Diagnosis.PERSISTENT,
         Remedy.REDO,
@@ -262,7 +277,7 @@ _IF_WRONG: Final = (
         "other GPUs have confirmed it, so check the data and the learning rate",
     ),
     _Row(
-        lambda case: not case.rerun.tests_gpus and case.sources(),
+        lambda case: not case.has_tried_to_move and case.sources(),
         Diagnosis.UNDECIDED,
         Remedy.REDO,
         "the rerun was wrong too, so the step is rerun on other GPUs",
@@ -288,7 +303,7 @@ _IF_WRONG: Final = (
         "it was also wrong on other GPUs, so check the data and the learning rate",
     ),
     _Row(
-        lambda case: case.rerun.tests_gpus,
+        lambda case: case.has_tried_to_move,
         Diagnosis.UNDECIDED,
         Remedy.HALT,
         "the result repeats and no other GPU is available, so add a spare to test these",

@@ -79,7 +79,6 @@ class Reruns:
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
         skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
         self._policy = Policy(config.rerun, config.spike.patience, skipped)
-        self.has_policy = config.rerun.has_policy
         self._judges_losses = config.rerun.judges_losses
         self.evidence = Evidence(assignment, guest_results)
         self.evidence.measure_for(assignment.snapshots.watch_until - assignment.spec.clock.now())

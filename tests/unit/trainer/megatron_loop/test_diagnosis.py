@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
+from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
@@ -97,17 +97,6 @@ def test_a_replica_is_suspect_only_if_it_alone_explains_the_result(kind, first, 
 def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, expected):
     rerun = PendingRerun(50, AnomalyKind.SPIKE, A, has_moved=True)
     assert diagnose(Run(None, [], reading), rerun).remedy == expected
-
-
-@pytest.mark.parametrize(
-    ("norm", "is_relapse", "expected"),
-    [(8.0, False, "continue"), (8.0, True, "fence"), (1e9, False, "fence")],
-)
-def test_other_dropout_masks_may_explain_why_a_small_spike_is_gone(norm, is_relapse, expected):
-    rerun = replace(MOVED, kind=AnomalyKind.GRAD_NORM, seen=WrongRun(None, 3.0, norm))
-    rerun = replace(rerun, has_same_layout=False, is_relapse=is_relapse)
-    run = Run(None, [], Reading(Point(50, 3.0, 1.0)), is_random=True)
-    assert diagnose(run, rerun).remedy == expected
 
 
 @pytest.mark.parametrize(

@@ -148,6 +148,7 @@ def test_suspects_that_the_job_needs_train_on_and_a_metric_names_them(successors
     assert len(stage.ranks) == 6 and not stage.sent(Fence)
     text, metrics = shown(stage)
     assert metrics["everstep_suspect_gpus_in_use", "node1/0, node1/1"] == 2 and "in use" in text
+    assert "wrong results have vanished" in text
 
 
 def test_the_last_stage_is_not_blamed_alone_for_the_nans_of_its_pipeline():

@@ -48,7 +48,7 @@ class Job(MegatronStage):
     def banned(self):
         return [name for ban in self.sent(FailureRecord)[-1].bans for name in ban.devices]
 
-    def compute(self, step, faulty=None, of_data=1.0):
+    def compute(self, step, faulty=None, of_data=1.0, is_random=False):
         """Run a step whose first replica gets the norm `of_data`, and return the verdict."""
         rows = [tuple(member for _, member in row) for row in self.plan.rows.values()]
         norms = {it: HUGE if faulty in (m.device for m in it) else 1.0 for it in rows}
@@ -57,7 +57,7 @@ class Job(MegatronStage):
         kind = AnomalyKind.GRAD_NORM if norm > 5 else None
         reading = Reading(Point(step, 3.0, norm), kind, rise=Rise(1.0, norm), wants_rerun=True)
         replicas = [ReplicaResult(it, 3.0, norms[it] * self._has_norms) for it in rows]
-        run = Run(kind, replicas, reading)
+        run = Run(kind, replicas, reading, is_random=is_random)
         policy = Policy(self.reruns, 3)
         rerun = self.plan.pending_rerun
         if rerun and rerun.step == step:
@@ -116,7 +116,9 @@ def test_spikes_that_vanish_with_other_weights_only_make_the_next_rerun_exact():
 def test_inexact_reruns_blame_only_what_chance_cannot_explain(share, own, others, is_blamed):
     common = {"anomaly": "", "seen_at": 0.0, "is_exact": False, "has_repeated": False}
     names = Counter(other=others, own=own).elements()
-    errors = [ErrorCountedEntry(gpus=(name,), share=share, **common) for name in names]
+    errors = [
+        ErrorCountedEntry(gpus=(name,), share=share, is_huge=True, **common) for name in names
+    ]
     assert bool(blame(errors, 3)) == is_blamed
 
 
@@ -153,6 +155,32 @@ def test_a_spike_of_the_data_is_kept_only_from_a_run_on_all_gpus(successors):
         (6, "correct", "continue"),
     ]
     assert not job.banned and not job.entries("error_counted")
+
+
+def test_with_dropout_a_replica_must_also_fail_in_the_smaller_layout():
+    job = Job()
+    runs = job.diagnose(20, faulty=FAULTY, is_random=True)
+    assert [gpus for gpus, *_ in runs] == [6, 6, 4, 4, 4]
+    assert {it.member.device.node for it in job.sent(Fence)} == {FAULTY.node}
+
+
+def test_a_spike_that_depends_on_dropout_masks_blames_nobody():
+    job = Job()
+    job.commit(19)
+    found = [job.compute(20, of_data=norm, is_random=True) for norm in (99.0, 99.0, 1.0, 1.0)]
+    assert found[-1][:3] == ("transient", "continue", ())
+    assert not job.banned and not job.sent(Fence)
+
+
+def test_an_error_counts_once_if_a_failure_follows_its_rerun():
+    job = Job(spares=2)
+    job.commit(19)
+    job.compute(20, FAULTY)
+    job.commit = lambda _: None
+    job.compute(20)
+    job.kill(DeviceId(2, 0))
+    job.answer()
+    assert job.plan.pending_rerun.is_counted
 
 
 def test_a_spike_of_the_data_does_not_excuse_a_faulty_gpu():
