@@ -9,7 +9,6 @@ from __future__ import annotations
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.events import Effect, Send
 from everstep.elastic.protocol.anomalies import AnomalyKind, Remedy
-from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RunsComparedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence, StepDone
 from everstep.health.events import FaultKind
@@ -83,7 +82,7 @@ def describe(anomaly: Anomaly, loop: str = "everstep") -> str:
     return f"in {step_name(anomaly.step, loop)} {_DESCRIPTIONS[anomaly.kind]}"
 
 
-def anomaly_entry(anomaly: Anomaly) -> JournalEntry:
+def anomaly_entry(anomaly: Anomaly) -> AnomalyEntry:
     """Return the journal entry for a numerical fault, such as a NaN or a loss spike."""
     suspects = anomaly.suspects
     return AnomalyEntry(

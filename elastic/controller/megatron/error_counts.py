@@ -54,23 +54,27 @@ def _most_often(errors: Sequence[ErrorCountedEntry]) -> tuple[frozenset[str], in
     return frozenset(gpu for gpu in errors[-1].gpus if times[gpu] == most), most
 
 
-def cleared_by(found: Blame, errors: Sequence[ErrorCountedEntry]) -> set[str]:
+def cleared_by(blamed: Set[str], errors: Sequence[ErrorCountedEntry]) -> set[str]:
     """Return the GPUs whose errors the blamed ones explain as well."""
-    shared = (it for it in errors if not found.gpus.isdisjoint(it.gpus))
-    return {gpu for error in shared for gpu in error.gpus} - found.gpus
+    shared = (it for it in errors if not blamed.isdisjoint(it.gpus))
+    return {gpu for error in shared for gpu in error.gpus} - blamed
 
 
-def suspicious_since(errors: Sequence[ErrorCountedEntry], training: Set[str]) -> float | None:
+def suspicious_since(
+    errors: Sequence[ErrorCountedEntry], training: Set[str], *, has_spiky_data: bool
+) -> float | None:
     """Return the latest time since which one of the `training` GPUs may have had two errors.
 
-    The ordinary spikes that a healthy job sees vanish are not worth the snapshots.
+    A spike of ordinary size that vanished with other weights counts half, and not at all if other
+    spikes have repeated. A healthy job would otherwise often pay for the snapshots.
     """
-    later: set[str] = set()
+    halves = Counter[str]()
     for error in reversed(errors):
-        if not (error.is_exact or error.is_huge):
-            continue
         gpus = training & set(error.gpus) if error.gpus else training
-        if not later.isdisjoint(gpus):
+        if error.is_exact or error.is_huge:
+            halves.update(dict.fromkeys(gpus, 2))
+        elif not has_spiky_data:
+            halves.update(gpus)
+        if any(halves[gpu] >= 4 for gpu in gpus):
             return error.seen_at
-        later.update(gpus)
     return None

@@ -11,6 +11,7 @@ until another error clears it.
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
 from typing import Final
@@ -24,10 +25,10 @@ from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import can_spare
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.protocol.anomalies import WrongRun
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.bans import Ban, Source, Subject
 from everstep.elastic.protocol.journal.journaled import Journaled
-from everstep.elastic.protocol.journal.training import ErrorCountedEntry
+from everstep.elastic.protocol.journal.training import AnomalyEntry, ErrorCountedEntry
 from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId, FaultKind
@@ -35,6 +36,8 @@ from everstep.health.formatting import counted, duration
 
 FIND_IT: Final = "find the faulty GPU with `everstep health check`, and add spares meanwhile"
 ON_TRIAL: Final = "other suspects still train, so if the errors stop, have these GPUs checked"
+SPIKY_SECONDS: Final = 14 * 86_400.0
+"""How long data counts as spiky after a spike that was no error. It must outlast a backoff."""
 MOST_NAMES: Final = 12_000
 """The number of GPU names in all counted errors, so that they fit into one value of etcd."""
 
@@ -47,6 +50,7 @@ class FlakyGpus:
         self._policy = policy
         self._enough = job.anomalies.settings.transients_before_report
         self._seconds = job.anomalies.settings.transient_window_seconds
+        self._spiky_until = -math.inf
 
     def _errors(self, now: float) -> list[ErrorCountedEntry]:
         return [it for it in self._policy.record.transients if it.seen_at > now - self._seconds]
@@ -73,6 +77,14 @@ class FlakyGpus:
     def recall(self, journaled: Journaled, now: float) -> None:
         """Take over the counts of the run's earlier allocations."""
         self._add(journaled.of(ErrorCountedEntry), now)
+        for entry in journaled.of(AnomalyEntry):
+            self.record(entry)
+
+    def record(self, entry: AnomalyEntry) -> None:
+        """Note whether an anomaly shows that the job's data has spikes."""
+        blames_gpus = entry.diagnosis in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT)
+        if not blames_gpus and entry.action != Remedy.REDO:
+            self._spiky_until = entry.diagnosed_at + SPIKY_SECONDS
 
     def ban_again(self, now: float) -> None:
         """Before the job's first plan, ban the GPUs that earlier allocations have blamed."""
@@ -106,6 +118,10 @@ class FlakyGpus:
         )
         self._add([error], now)
         earlier = [it for it in self._errors(now) if it.anomaly != anomaly.id]
+        if anomaly.remedy is Remedy.FENCE:
+            # They are gone already, and the count keeps them out of the next allocation.
+            self._lift_bans(error_counts.cleared_by(set(error.gpus), earlier))
+            return [error]
         return [error, *self._remove_blamed([*earlier, error], plan, now)]
 
     def _remove_blamed(
@@ -114,7 +130,7 @@ class FlakyGpus:
         found = error_counts.blame(errors, self._enough)
         if found is None:
             return []
-        self._lift_bans(error_counts.cleared_by(found, errors))
+        self._lift_bans(error_counts.cleared_by(found.gpus, errors))
         suspects = sorted(device for device, name in self._names().items() if name in found.gpus)
         if not suspects:
             return []
@@ -174,7 +190,9 @@ class FlakyGpus:
         if not errors or plan.snapshots is None:
             return plan
         names = self._names()
-        since = error_counts.suspicious_since(errors, {names[it.device] for it in plan.members})
+        training = {names[it.device] for it in plan.members}
+        is_spiky = now < self._spiky_until
+        since = error_counts.suspicious_since(errors, training, has_spiky_data=is_spiky)
         until = 0.0 if since is None else since + self._seconds
         return replace(plan, snapshots=replace(plan.snapshots, watch_until=until))
 

@@ -13,6 +13,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from everstep.elastic.controller.anomalies import anomaly_entry
 from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
@@ -208,8 +209,9 @@ class WrongResults:
 
     def count(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Count the error that `anomaly` shows to be gone, if any, against its possible sources."""
+        self._flaky.record(anomaly_entry(anomaly))
         plan = self._job.plans.get(anomaly.generation)
-        if plan is None or anomaly.remedy not in (Remedy.REDO, Remedy.CONTINUE):
+        if plan is None or anomaly.remedy not in (Remedy.REDO, Remedy.CONTINUE, Remedy.FENCE):
             return []
         count = partial(self._flaky.count, anomaly, plan, now)
         rerun = plan.pending_rerun
@@ -225,7 +227,7 @@ class WrongResults:
         if anomaly.diagnosis not in (Diagnosis.TRANSIENT, Diagnosis.PERSISTENT):
             return []
         if rerun.has_moved:
-            sources = *(member.device for member in rerun.suspects), *rerun.untested
+            sources = *(member.device for member in anomaly.suspects), *rerun.untested
             return count(rerun.seen._replace(sources=sources), is_exact=True, has_repeated=True)
         return count(rerun.seen, is_exact=rerun.has_same_weights and rerun.has_same_layout)
 

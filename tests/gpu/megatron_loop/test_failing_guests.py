@@ -197,6 +197,7 @@ def test_numerical_faults_beside_a_guest_and_in_it_reach_no_update(check, tmp_pa
     assert anomalies(job) == [
         (4, "transient", "redo", None),
         (8, "undecided", "redo", None),
+        (8, "transient", "continue", GUESTS_GPU),
         (12, "undecided", "redo", None),
         (12, "undecided", "redo", GUESTS_GPU),
         (12, "persistent", "fence", GUESTS_GPU),

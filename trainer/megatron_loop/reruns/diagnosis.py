@@ -150,6 +150,14 @@ class _Case:
         return reading is not None and reading.is_borderline and not self.is_far_better
 
     @property
+    def lacks_history(self) -> bool:
+        """Whether the check that found a spike has nothing to compare its rerun with."""
+        if self.run.knows_history or self.rerun.kind in NOT_FINITE:
+            return False
+        reading = self.run.reading
+        return self.rerun.seen.is_rejected or reading is None or reading.bounds is None
+
+    @property
     def has_overflowed(self) -> bool:
         reading = self.run.reading
         return reading is not None and not math.isfinite(reading.point.grad_norm)
@@ -203,7 +211,7 @@ _IF_NORMAL: Final = (
         "Megatron skipped the rerun's update, so there is nothing to compare",
     ),
     _Row(
-        lambda case: not case.run.knows_history and case.rerun.kind not in NOT_FINITE,
+        lambda case: case.lacks_history,
         Diagnosis.UNDECIDED,
         Remedy.CONTINUE,
         "the result cannot be checked again, because no snapshot had earlier values",
@@ -258,13 +266,13 @@ _IF_WRONG: Final = (
         f"{MOST_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
     ),
     _Row(
-        lambda case: case.needs_control and case.is_far_better,
+        lambda case: case.needs_control and case.is_far_better and not case.untested(),
         Diagnosis.UNDECIDED,
         Remedy.REDO,
         _OTHER_MASKS,
     ),
     _Row(
-        lambda case: case.rerun.has_moved and case.is_far_better,
+        lambda case: case.rerun.has_moved and case.is_far_better and not case.untested(),
         Diagnosis.PERSISTENT,
         Remedy.REDO,
         "it was far worse on the GPUs that were left out, so the step is repeated without them",
@@ -284,7 +292,7 @@ _IF_WRONG: Final = (
         _Case.sources,
     ),
     _Row(
-        lambda case: case.rerun.has_moved and case.untested() and not case.is_far_worse,
+        lambda case: case.rerun.has_moved and case.untested(),
         Diagnosis.UNDECIDED,
         Remedy.REDO,
         "it was also wrong without some of the suspects, so the others are left out next",

@@ -117,7 +117,8 @@ class Reruns:
         if step < plan.resume_step or self._pending_at(step):
             return None
         # From a checkpoint, the way may lead through spikes that earlier ranks have accepted.
-        if plan.pending_rerun and step < plan.pending_rerun.step and not self._has_snapshot:
+        is_on_the_way = plan.pending_rerun is not None and step < plan.pending_rerun.step
+        if is_on_the_way and not (self._has_snapshot or reading.wants_rerun):
             return None
         return self._policy.at_first_sight(reading, can_repeat=can_repeat)
 
