@@ -1,5 +1,7 @@
 """The same command line starts a job on Megatron's loop, finds it complete, and extends it."""
 
+import pytest
+
 from tests.gpu.megatron_loop.jobs import run_job
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 
@@ -24,3 +26,16 @@ def test_a_job_with_dropout_gets_megatrons_loop_and_continues_from_its_save(tmp_
     assert third.run.steps[5]["learning_rate"] == 2e-5 < third.run.steps[4]["learning_rate"]
     assert [plan["resume_step"] for plan in third.entries("plan")] == [0, 3, 5]
     assert [line["step"] for line in third.run.steps] == [0, 1, 2, 3, 4, 5]
+
+
+@pytest.mark.chaos
+def test_a_requeued_moe_records_the_same_workload(tmp_path):
+    moe = "--num-experts 2 --disable-bias-linear --train-iters 6 --exit-interval 2"
+    for day in "monday", "tuesday":
+        job = run_job(tmp_path, *FLAGS, moe, f"--wandb-exp-name {day}", gpus=1)
+    (start,) = job.entries("start")
+    (restart,) = job.entries("restart")
+    assert start["command_digest"] == restart["command_digest"]
+    assert start["is_moe"] and restart["is_moe"] and not restart["changed_code"]
+    assert len(job.run.steps) == 4
+    assert len({line["gpu_type"] for line in job.run.steps}) == 1
