@@ -229,7 +229,8 @@ class WrongResults:
         if rerun.has_moved:
             sources = *(member.device for member in anomaly.suspects), *rerun.untested
             return count(rerun.seen._replace(sources=sources), is_exact=True, has_repeated=True)
-        return count(rerun.seen, is_exact=rerun.has_same_weights and rerun.has_same_layout)
+        # The ranks name suspects only after an exact rerun.
+        return count(rerun.seen, is_exact=bool(anomaly.suspects))
 
     def _leave_corrupt_weights(self, anomaly: Anomaly, cause: str) -> list[Effect]:
         """Roll back without skipping any data, which is not to blame."""

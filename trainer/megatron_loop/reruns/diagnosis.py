@@ -20,6 +20,7 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Finding
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
+from everstep.trainer.numerics.backoff import LARGE_RISE
 from everstep.trainer.numerics.loss_curve import Reading
 
 NOT_FINITE: Final = (AnomalyKind.NAN, AnomalyKind.INF)
@@ -30,7 +31,7 @@ BEYOND_ROUNDING: Final = 4.0
 BEYOND_DROPOUT: Final = 20.0
 """The same for two runs with other random numbers."""
 HUGE_RISE: Final = 1000.0
-"""The rise from which a vanished spike makes the job watch its GPUs closely. It blames none."""
+"""The rise of a norm that data seldom causes. It guides the search, but proves nothing."""
 MOST_FAILURES: Final = 16
 """The number of wrong runs after which the diagnosis of a step is given up."""
 
@@ -70,6 +71,13 @@ class Run(NamedTuple):
     """Whether the model draws other random numbers in another layout."""
     knows_history: bool = True
     """Whether Megatron's spike checks still have the values of earlier steps to compare with."""
+    may_vary: bool = False
+    """Whether each recovery may give the step other samples or random numbers."""
+
+    @property
+    def is_huge(self) -> bool:
+        """Whether a wrong result is far beyond the usual spikes."""
+        return self.reading is None or self.reading.rise.grad_norm >= HUGE_RISE
 
     @property
     def sources(self) -> tuple[Member, ...] | None:
@@ -92,11 +100,8 @@ class Run(NamedTuple):
             return WrongRun()
         sources = self.sources
         devices = None if sources is None else tuple(member.device for member in sources)
-        if self.kind in NOT_FINITE:
-            return WrongRun(devices, is_rejected=False)
-        point = self.reading.point
-        is_huge = max(self.reading.rise) >= HUGE_RISE
-        return WrongRun(devices, point.loss, point.grad_norm, is_rejected=False, is_huge=is_huge)
+        loss, norm = (it if math.isfinite(it) else 0.0 for it in self.reading.point[1:])
+        return WrongRun(devices, loss, norm, is_rejected=False, is_huge=self.is_huge)
 
 
 @dataclass(frozen=True)
@@ -124,7 +129,7 @@ class _Case:
     def is_exact(self) -> bool:
         """Whether both runs had the same weights, samples and random numbers."""
         has_same_masks = self.rerun.has_same_layout or not self.run.is_random
-        return self.rerun.has_same_weights and has_same_masks
+        return self.rerun.has_same_weights and has_same_masks and not self.run.may_vary
 
     @property
     def _tolerance(self) -> float:
@@ -138,6 +143,11 @@ class _Case:
     def is_far_better(self) -> bool:
         is_lower = any(change < 1 / self._tolerance for change in self._changes)
         return is_lower and not self.is_far_worse
+
+    @property
+    def has_improved(self) -> bool:
+        """Whether the worst is gone, and not just smaller by chance while other suspects ran."""
+        return self.is_far_better and not (self.run.is_huge and self.untested())
 
     @property
     def differs(self) -> bool:
@@ -254,7 +264,7 @@ _IF_NORMAL: Final = (
         lambda _: True,
         Diagnosis.TRANSIENT,
         Remedy.CONTINUE,
-        "the rerun was normal, but its weights or random numbers may have differed",
+        "the rerun was normal, but its weights, samples or random numbers may have differed",
     ),
 )
 
@@ -266,13 +276,13 @@ _IF_WRONG: Final = (
         f"{MOST_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
     ),
     _Row(
-        lambda case: case.needs_control and case.is_far_better and not case.untested(),
+        lambda case: case.needs_control and case.has_improved,
         Diagnosis.UNDECIDED,
         Remedy.REDO,
         _OTHER_MASKS,
     ),
     _Row(
-        lambda case: case.rerun.has_moved and case.is_far_better and not case.untested(),
+        lambda case: case.rerun.has_moved and case.has_improved,
         Diagnosis.PERSISTENT,
         Remedy.REDO,
         "it was far worse on the GPUs that were left out, so the step is repeated without them",
@@ -356,15 +366,19 @@ def _source_of(reading: Reading, replicas: Sequence[ReplicaResult]) -> tuple[Mem
     """Return the one replica that explains a result, () if it takes several, or None if unknown."""
     if len(replicas) == 1:
         return replicas[0].members
+    *_, second, worst = sorted(replicas, key=lambda it: it.grad_norm)
+    by_norm = worst.members if worst.grad_norm > NORM_STANDS_OUT * second.grad_norm else None
+    # The data may raise one replica's loss while a GPU of another spoils the gradients.
+    rise = reading.rise.grad_norm if math.isfinite(reading.point.grad_norm) else 0.0
+    if (by_norm and rise >= LARGE_RISE) or (not worst.grad_norm and rise >= HUGE_RISE):
+        return by_norm
     if broken := [it for it in replicas if not math.isfinite(it.loss + it.grad_norm)]:
         return broken[0].members if len(broken) == 1 else ()
     if reading.kind in NOT_FINITE:
         return None
     if reading.bounds and reading.kind is AnomalyKind.SPIKE and any(it.loss for it in replicas):
-        *others, worst = sorted(replicas, key=lambda it: it.loss)
+        *others, highest = sorted(replicas, key=lambda it: it.loss)
         halfway = (reading.bounds.loss + reading.point.loss) / 2
-        return worst.members if fmean(it.loss for it in others) <= halfway else ()
-    *_, second, worst = sorted(replicas, key=lambda it: it.grad_norm)
-    if worst.grad_norm > NORM_STANDS_OUT * second.grad_norm:
-        return worst.members
-    return () if worst.grad_norm and reading.kind is AnomalyKind.GRAD_NORM else None
+        return highest.members if fmean(it.loss for it in others) <= halfway else ()
+    is_in_several = worst.grad_norm and reading.kind is AnomalyKind.GRAD_NORM
+    return by_norm or (() if is_in_several else None)

@@ -7,6 +7,7 @@ it has others, and resumes from the last snapshot before the step. The ranks the
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, NoReturn, Protocol
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
@@ -80,6 +81,8 @@ class Reruns:
         skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
         self._policy = Policy(config.rerun, config.spike.patience, skipped)
         self._judges_losses = config.rerun.judges_losses
+        self.why_inexact: Callable[[], str] = str
+        """Returns how a recovery may change this rank's samples or random numbers, or ""."""
         self.evidence = Evidence(assignment, guest_results)
         self.evidence.measure_for(assignment.snapshots.watch_until - assignment.spec.clock.now())
 
@@ -89,12 +92,16 @@ class Reruns:
 
     def _repeated_run(self, step: int, reading: Reading) -> Run:
         """Gather what is known about a repeated step. All ranks must call this."""
-        own = ["random"] * self._culprits.recorder.is_random
-        # Each stage knows only its own layers.
-        is_random = bool(self._steps.votes.cast(f"random {step}", own).result().words)
-        replicas = self.evidence.of(step)
+        own = ["random"] * self._culprits.recorder.is_random + ["varies"] * bool(self.why_inexact())
+        # Each rank knows only its own layers and loader.
+        words = self._steps.votes.cast(f"random {step}", own).result().words
         return Run(
-            reading.kind, replicas, reading, is_random=is_random, knows_history=self._has_snapshot
+            reading.kind,
+            self.evidence.of(step),
+            reading,
+            is_random="random" in words,
+            knows_history=self._has_snapshot,
+            may_vary="varies" in words,
         )
 
     def _narrowed(self, found: Verdict, kind: AnomalyKind) -> Verdict:

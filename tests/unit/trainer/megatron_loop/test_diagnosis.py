@@ -19,6 +19,7 @@ from everstep.trainer.megatron_loop.metrics.loss_history import read_points
 from everstep.trainer.megatron_loop.reruns.diagnosis import Run, Verdict, diagnose
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.reruns.replica_results import ReplicaResult
+from everstep.trainer.numerics.backoff import Rise
 from everstep.trainer.numerics.loss_curve import Point, Reading
 from everstep.trainer.numerics.spike import Bounds
 
@@ -122,6 +123,18 @@ def test_what_a_finding_of_megatrons_checks_means(finding, rerun, expected):
     kind = AnomalyKind.NAN if finding in (Finding.TRANSIENT, Finding.REPEATED) else None
     found = diagnose(Run(kind, [ReplicaResult(B, 0, 0)], None, finding, B), rerun)
     assert (found and found[:3]) == expected
+
+
+@pytest.mark.parametrize(("kind", "loss"), [("spike", 30.0), ("nan", math.nan)])
+def test_one_replicas_odd_loss_does_not_hide_the_gradients_of_another(kind, loss):
+    reading = SPIKE._replace(point=Point(50, loss, 5e11), kind=AnomalyKind(kind))
+    reading = reading._replace(rise=Rise(10, 5e11))
+    replicas = [ReplicaResult(A, loss, 1.0), ReplicaResult(B, 3.0, 1e12)]
+    assert Run(reading.kind, replicas, reading).sources == B
+
+
+def test_a_rerun_that_may_have_had_other_samples_names_no_suspects():
+    assert diagnose(Run(None, [], may_vary=True), STAYED)[:3] == ("transient", "continue", ())
 
 
 def test_a_spike_that_cannot_be_seen_again_fences_nobody():
