@@ -88,7 +88,8 @@ chaos-mounts: $(STAMP)
 	$(SUDO) env $(call path) $(PYTEST) -m chaos tests/mounts
 
 chaos-simulation: $(STAMP)
-	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs
+	EVERSTEP_SIM_SEEDS=2000 $(PYTEST) -n auto tests/simulated/jobs -k "not test_sdc_simulation"
+	EVERSTEP_SIM_SEEDS=1000 $(PYTEST) -n 2 -rP tests/simulated/jobs/test_sdc_simulation.py
 
 chaos-properties: setup-all
 	EVERSTEP_SEARCH=20 $(PYTEST) -n auto -m hypothesis

@@ -45,6 +45,7 @@ from everstep.elastic.planning.megatron.verdicts import (
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER, encode_entry
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import ResumedEntry
 from everstep.elastic.protocol.keys import agent_key, key_of
 from everstep.elastic.protocol.messages import (
@@ -101,17 +102,19 @@ class MegatronStage:
         spares: int = 0,
         checkpoints: CheckpointConfig = SAVES,
         successors: bool = False,
-        journaled: tuple[tuple[Any, ...], ...] = (),
+        journaled: tuple[tuple[Any, ...], ...] | Journaled = (),
         runs: bool = True,
         recorder: Recorder | None = None,
         on_disk: tuple[HeldSnapshot, ...] | None = (),
         reruns: RerunConfig = DEFAULT_RERUNS,
         limits: HealthConfig = LIMITS,
+        per_node: int = 0,
+        now: float = 0.0,
     ) -> None:
         self.shape = shape or shape_of()
-        self.devices = devices_of(self.shape, spares=spares)
+        self.devices = devices_of(self.shape, per_node, spares)
         self.checkpoints, self.successors = checkpoints, successors
-        self.now = 0.0
+        self.now = now
         self.on_disk, self.reruns, self.limits = on_disk, reruns, limits
         self.saved_steps: tuple[int, ...] = ()
         """The checkpoints that the leader finds in --save."""
@@ -127,7 +130,9 @@ class MegatronStage:
         self.answers_tests = True
         self._stored: dict[str, Any] = {}
         self._recorder = recorder
-        self._journaled = recorder.journaled if recorder else journals.journaled(*journaled)
+        if not isinstance(journaled, Journaled):
+            journaled = journals.journaled(*journaled)
+        self._journaled = recorder.journaled if recorder else journaled
         self._statuses: dict[Member, Any] = {}
         self.succeed()
         for node in self.lives:

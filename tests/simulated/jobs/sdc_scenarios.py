@@ -1,0 +1,213 @@
+"""Draws a job, its data and its faulty GPU from a seed."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from random import Random
+from typing import NamedTuple
+
+HOUR = 3600.0
+DAY = 24 * HOUR
+WARM_UP = 300
+"""The number of steps before the first spike or fault, which the detector needs."""
+LONG_RUN = 60 * DAY
+MOST_GPUS = 32
+
+
+class Layout(NamedTuple):
+    """`together` replicas share their experts, and each has so many `microbatches` in a step."""
+
+    tensor: int
+    stages: int
+    replicas: int
+    together: int
+    microbatches: int
+    per_node: int
+    spares: int
+
+    @property
+    def workers(self):
+        return self.tensor * self.stages * self.replicas
+
+
+class Script(NamedTuple):
+    """What a script lets its ranks know about their own results."""
+
+    megatron_reruns: bool
+    has_losses: str
+    has_norms: str
+    """These two are "always", "never", or "measured" for the steps that everstep asks for."""
+
+
+SCRIPTS = {
+    "the NaN check": Script(True, "always", "always"),
+    "the NaN check and --rerun-mode disabled": Script(False, "always", "always"),
+    "no NaN check": Script(False, "always", "measured"),
+    "an old Megatron": Script(True, "always", "measured"),
+    "a CUDA graph of the iteration": Script(False, "measured", "measured"),
+    "a loss that is all-reduced": Script(False, "never", "measured"),
+    "FSDP": Script(False, "always", "never"),
+}
+SCRIPT_WEIGHTS = 6, 3, 6, 1, 1, 1, 1
+
+
+class Fault(NamedTuple):
+    """A GPU that is wrong in a share of its microbatches, from the step `onset` on."""
+
+    gpu: int
+    rate: float
+    onset: int
+    where: str
+    """The "forward" pass, the "backward" pass, or the gradient of one "weight"."""
+    sizes: tuple[float, float]
+    """The range of the wrong gradient norms, as multiples of the usual one."""
+
+
+class Spike(NamedTuple):
+    """What a batch adds to the loss and the gradient norm, as multiples of their usual values."""
+
+    loss: float
+    grad_norm: float
+    position: float | None
+    """The place of the bad sample in the global batch, or None if all samples are bad."""
+    nature: str
+    """Whether it "stays", "changes" or "vanishes" with other weights or dropout masks."""
+
+
+@dataclass
+class Scenario:
+    layout: Layout
+    script: str
+    has_dropout: bool
+    hides_tensors: bool
+    """Whether ranks exchange tensors that everstep cannot record, as with --tp-comm-overlap."""
+    kernel_noise: float
+    snapshot_interval: int
+    step_seconds: float
+    start_seconds: float
+    may_stay: bool
+    allocation_seconds: float
+    leader_changes: float
+    """The chance of a new leader at each point of a recovery."""
+    policy: str | None = None
+    steps: int = 0
+    seconds: float = math.inf
+    fault: Fault | None = None
+    spikes: dict[int, Spike] = field(default_factory=dict, repr=False)
+
+
+def log_uniform(rng, low, high):
+    return low * (high / low) ** rng.random()
+
+
+def with_faulty_gpu(seed):
+    """A job with a spare or a second replica, which outlasts two bans of its faulty GPU."""
+    rng = Random(f"{seed} faulty")
+    job = _job(rng, needs_other_gpus=True)
+    job.policy = rng.choice((None,) * 8 + ("continue", "skip_batch", "rollback", "halt"))
+    job.seconds = 2.5 * DAY
+    job.steps = round(job.seconds / job.step_seconds)
+    job.allocation_seconds = rng.choice((4 * HOUR, DAY, math.inf, math.inf))
+    rate = min(1.0, max(1e-4, log_uniform(rng, 6e-5, 1.6)))
+    if rng.random() < 0.5:
+        where = rng.choice(("forward", "forward", "backward", "weight"))
+        sizes = math.nan, math.nan
+    else:
+        where = rng.choice(("backward", "weight"))
+        sizes = rng.choice(((1e4, 1e4), (5e11, 5e11), (1e4, 1e12), (1e4, 1e30)))
+    onset = WARM_UP + rng.randrange(1000)
+    job.fault = Fault(rng.randrange(job.layout.workers), rate, onset, where, sizes)
+    # The other policies would rightly skip these batches, or halt.
+    if job.policy in (None, "continue") and rng.random() < 0.3:
+        job.spikes = _spikes(rng, job, 4 if job.policy else 30)
+        # The GPU also begins to fail right after a spike of the data, or in the middle of it.
+        job.fault = job.fault._replace(onset=min(job.spikes) + rng.choice((0, 1, 2, 50)))
+    elif sizes == (1e4, 1e4):
+        # Only without spikes of the data can a job afford to rerun all errors of this size.
+        job.fault = job.fault._replace(sizes=rng.choice(((10, 10), (10, 1000), sizes)))
+    return job
+
+
+def with_spiky_data(seed):
+    """A healthy job. Without a policy, most run for months."""
+    rng = Random(f"{seed} healthy")
+    job = _job(rng, needs_other_gpus=False)
+    job.policy = rng.choice((None,) * 7 + ("continue", "skip_batch", "rollback"))
+    is_long = job.policy is None and rng.random() < 0.7
+    seconds = rng.uniform(LONG_RUN, 2 * LONG_RUN) if is_long else rng.uniform(6 * HOUR, 2 * DAY)
+    job.steps = WARM_UP + round(seconds / job.step_seconds)
+    job.allocation_seconds = rng.choice((seconds / 5, math.inf))
+    count = min(1000, 15 / rng.random()) if is_long else min(100, 4 / rng.random() ** 0.5)
+    job.spikes = _spikes(rng, job, round(count))
+    return job
+
+
+def _job(rng, *, needs_other_gpus):
+    layout = _layout(rng, needs_other_gpus)
+    step_seconds = rng.choice((1.0, 3.0, 10.0, 30.0))
+    return Scenario(
+        layout=layout,
+        script=rng.choices(list(SCRIPTS), SCRIPT_WEIGHTS)[0],
+        has_dropout=rng.random() < 0.3,
+        hides_tensors=layout.tensor > 1 and rng.random() < 0.25,
+        kernel_noise=rng.choice((0.001, 0.01, 0.05)),
+        snapshot_interval=max(1, round(rng.choice((0, 20, 100)) / step_seconds)),
+        step_seconds=step_seconds,
+        start_seconds=rng.choice((40.0, 100.0, 300.0)),
+        may_stay=rng.random() < 0.75,
+        allocation_seconds=math.inf,
+        leader_changes=rng.choice((0.0, 0.0, 0.02, 0.15)),
+    )
+
+
+def _layout(rng, needs_other_gpus):
+    while True:
+        tensor = rng.choice((1, 1, 2, 4, 8))
+        stages = rng.choice((1, 1, 2, 4))
+        replicas = rng.choice((1, 2, 2, 3, 4, 8, 16))
+        workers = tensor * stages * replicas
+        if workers <= MOST_GPUS:
+            break
+    together = 2 if replicas >= 4 and rng.random() < 0.2 else 1
+    if workers < 8:
+        spares = rng.choice((1, 8 - workers))
+        per_node = 8
+    else:
+        spares = per_node = 4 if workers % 8 else 8
+    if rng.random() < 0.5 and not (needs_other_gpus and replicas == 1):
+        spares = 0
+    microbatches = rng.choice((1, 4, 8, 32, 128))
+    return Layout(tensor, stages, replicas, together, microbatches, per_node, spares)
+
+
+def _spikes(rng, job, count):
+    """Return `count` spikes, of which some last for several steps or follow each other closely."""
+    natures = rng.choice((("stays",), ("vanishes",), *[("stays", "changes", "vanishes")] * 2))
+    # A loader that sorts its batch by length gives all odd samples to one replica.
+    favorite = rng.random() if rng.random() < 0.2 else None
+    spikes = {}
+    first = WARM_UP
+    for _ in range(count):
+        is_close = rng.random() < 0.15
+        first = first + rng.randint(1, 12) if is_close else rng.randrange(WARM_UP, job.steps)
+        position = None if rng.random() < 0.2 else favorite or rng.random()
+        loss, norm = _size_of_spike(rng, may_skip=job.policy and not job.fault)
+        nature = rng.choice(natures)
+        length = 1 if math.isnan(loss) else rng.choice((1, 1, 1, 1, 1, 2, 6))
+        for age in range(length):
+            spikes[first + age] = Spike(loss * 0.7**age, norm * 0.7**age, position, nature)
+    return spikes
+
+
+def _size_of_spike(rng, *, may_skip):
+    sizes = [
+        # Near the detector's threshold, near a factor of five, and far beyond both.
+        (rng.uniform(0.02, 0.06), 0.0),
+        (0.0, rng.uniform(0.2, 0.6)),
+        (rng.uniform(3.7, 4.5), rng.uniform(0, 4)),
+        (rng.uniform(0, 0.1), rng.uniform(3.7, 4.5)),
+        (rng.uniform(0, 5), log_uniform(rng, 4, 30)),
+        (0.0, log_uniform(rng, 4, 300)),
+    ]
+    return (math.nan, math.nan) if may_skip and rng.random() < 0.08 else rng.choice(sizes)

@@ -1,0 +1,378 @@
+"""Simulated jobs with silent data corruption (SDC) or spiky data, and all the real decisions.
+
+The controller, its failure policy and the planner run with the defaults of `everstep megatron`.
+Unlike the other worlds, this one has no network, agents or workers, and passes uneventful steps at
+once, so that a job can last for months. It has no guests, and no other failures.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from dataclasses import replace
+from types import SimpleNamespace
+
+from builders import step_done
+from clock import Clock
+from megatron_stage import MegatronStage, shape_of
+from sdc_numbers import FaultyGpu
+from sdc_oracle import FaultyOracle, HealthyOracle
+from sdc_ranks import Abandoned, Ranks, State, quiet_curve, stand_ins
+from sdc_scenarios import HOUR, with_faulty_gpu, with_spiky_data
+
+from everstep.elastic.checkpoint.manifest import CheckpointId
+from everstep.elastic.config.checkpoint import CheckpointConfig
+from everstep.elastic.config.health import HealthConfig
+from everstep.elastic.config.numerics import RerunConfig, SpikeConfig
+from everstep.elastic.controller.events import Finish, Send, Tick
+from everstep.elastic.controller.phases import Phase
+from everstep.elastic.protocol.attempts import FailureRecord
+from everstep.elastic.protocol.journal.journaled import Journaled
+from everstep.elastic.protocol.journal.recovery import ResumedEntry
+from everstep.elastic.protocol.messages import (
+    Failed,
+    Fence,
+    Origin,
+    PhaseDone,
+    Quiesce,
+    RecoveryPhase,
+    SaveRequested,
+    SnapshotWritten,
+    WriteSnapshot,
+)
+from everstep.elastic.protocol.snapshots import SnapshotId
+from everstep.health.classify import Fenced, classify
+from everstep.health.events import DeviceId
+from everstep.trainer.config.megatron_defaults import CHECKPOINT, HEALTH
+
+LIMITS = HealthConfig(**HEALTH)
+SAVES = CheckpointConfig(location="/save", every_steps=10**9, **CHECKPOINT)
+IN_PLACE = 0.2
+"""The time of a recovery that needs no new process, as a share of that of a start."""
+PAUSE_STEPS = 2
+"""The number of steps in which the ranks agree to pause."""
+
+
+class _Ended(Exception):
+    """The job has halted, as its settings allow."""
+
+
+class _Allocation(MegatronStage):
+    """The controller and the agents of one allocation, on the world's hosts and clock."""
+
+    def __init__(self, world, shape):
+        self._world = world
+        layout = world.job.layout
+        super().__init__(
+            shape,
+            layout.spares,
+            SAVES,
+            journaled=world.journal,
+            runs=False,
+            reruns=world.config.rerun,
+            limits=LIMITS,
+            per_node=layout.per_node,
+            now=world.clock.now,
+        )
+
+    def handle(self, event):
+        self.now = self._world.clock.now
+        super().handle(event)
+
+    def record(self, node, **fields):
+        super().record(node, host=self._world.hosts[node], **fields)
+
+    def report_all(self, notes):
+        by_node = defaultdict(list)
+        for note in notes:
+            by_node[note.member.device.node].append(note)
+        for node, own in by_node.items():
+            self.report(node, *own)
+
+    def hold(self, snapshots):
+        """Let the agents' memory have these snapshots, each with the plan that took it."""
+        self.memory.clear()
+        self._plans = snapshots
+        for snapshot, plan in snapshots.items():
+            for place, member in plan.placement:
+                node = member.device.node
+                for holder in node, plan.snapshots.buddies.get(node, node):
+                    self.memory[holder].setdefault(snapshot, set()).add(plan.megatron_rank(place))
+
+    def _world_size(self, snapshot):
+        return len(self._plans[snapshot].placement)
+
+
+class _World:
+    def __init__(self, seed, job, oracle):
+        self.job = job
+        self.clock = Clock(seed, test="test_sdc_simulation.py")
+        self.clock.log("%s", job)
+        self.config = SimpleNamespace(
+            rerun=RerunConfig(on_correct_result=job.policy),
+            spike=SpikeConfig(),
+            data=SimpleNamespace(leave_out=()),
+            megatron=SimpleNamespace(replicas_together=job.layout.together),
+        )
+        layout = job.layout
+        nodes = -(-(layout.workers + layout.spares) // layout.per_node)
+        self.hosts = [f"host{node}" for node in range(nodes)]
+        self.bad_hosts = ()
+        self.journal = Journaled()
+        self.checksums = {}
+        self.gpu = FaultyGpu(job.fault, self.clock.rng)
+        self.oracle = oracle(self)
+        self.newest = State(0, 0, quiet_curve())
+        """The newest state that a plan could load."""
+        self.ranks = None
+        self.allocations = 0
+        self._events = sorted({*job.spikes, job.steps})
+
+    def run(self):
+        """Play the job, and return what its oracle has counted. Raises `Violation`."""
+        with stand_ins(self):
+            try:
+                while self.newest.step < self.job.steps and self.clock.now < self.job.seconds:
+                    self._allocate()
+                    self._use_allocation()
+            except _Ended:
+                return self.oracle.figures
+        self.oracle.completed()
+        return self.oracle.figures
+
+    def name_of(self, device):
+        """Return the physical GPU that has this number in the present allocation."""
+        node, _, index = str(device).removeprefix("node").partition("/")
+        return f"{self.hosts[int(node)]}/{index}"
+
+    @property
+    def faulty(self):
+        if self.job.fault is None:
+            return None
+        host, index = divmod(self.job.fault.gpu, self.job.layout.per_node)
+        return DeviceId(self.hosts.index(f"host{host}"), index)
+
+    @property
+    def removed(self):
+        """The GPUs that are fenced or banned."""
+        return self.fenced | {self.name_of(it) for ban in self._bans for it in ban.devices}
+
+    # Allocations.
+
+    def _allocate(self):
+        job, layout = self.job, self.job.layout
+        shape = shape_of(
+            *(layout.tensor, layout.stages, layout.replicas, layout.replicas * layout.microbatches),
+            across_nodes=False,
+            replicas_together=layout.together,
+            fewest_replicas=layout.together,
+            why_new_processes="" if job.may_stay else "megatron.recovery is restart",
+        )
+        shape = replace(shape, steps=2 * job.steps)
+        if self.ranks:
+            shape = self._requeued(shape)
+        self.allocations += 1
+        self._saved = self.newest
+        self._reported = self.newest
+        self._snapshots = {}
+        self.fenced = set()
+        self._bans = ()
+        self._warm = set()
+        self._quiesce = None
+        self._stage = _Allocation(self, shape)
+
+    def _requeued(self, shape):
+        """Resume from a checkpoint. The cluster has no other hosts, but numbers them anew."""
+        plan, step = self.ranks.plan, self.newest.step
+        training = {self.hosts[member.device.node] for member in plan.members}
+        broken = {name.partition("/")[0] for name in self.removed}
+        self.bad_hosts = tuple(sorted(broken | (set(self.bad_hosts) - training)))
+        self.clock.rng.shuffle(self.hosts)
+        self.clock.log("the job is requeued on %s", list(self.hosts))
+        shape = replace(shape, left_out=plan.left_out, bad_hosts=self.bad_hosts)
+        return shape.with_megatron(first_step=step, saved=CheckpointId(step - 1, plan.generation))
+
+    def _use_allocation(self):
+        until = min(self.job.seconds, self.clock.now + self.job.allocation_seconds)
+        while True:
+            self._start(self._next_plan())
+            try:
+                if self._train(until):
+                    return
+            except Abandoned:
+                self._obey()
+
+    # The controller.
+
+    def _obey(self):
+        """Carry out the controller's orders."""
+        stage = self._stage
+        while stage.effects:
+            match stage.effects.pop(0):
+                case Send(Fence() as fence) if fence.member.device in stage.ready:
+                    self.clock.log("%s is fenced: %s", fence.member.device, fence.evidence)
+                    self.fenced.add(self.name_of(fence.member.device))
+                    self.oracle.removes(self.removed)
+                    sign = Fenced(*fence.member, fence.kind, fence.evidence)
+                    failure = classify(sign, device_healthy=False, now=self.clock.now)
+                    stage.fail(Failed(failure, None, None, None))
+                case Send(FailureRecord(bans=bans)) if bans != self._bans:
+                    self.clock.log("bans: %s", [(it.what, it.reason) for it in bans])
+                    self._bans = bans
+                    self._changed_at = self.clock.now
+                    self.oracle.removes(self.removed)
+                case Send(Quiesce() as order):
+                    self._quiesce = order
+                case Send(WriteSnapshot(snapshot, writers)):
+                    for node in sorted(set(writers)):
+                        stage.report(node, SnapshotWritten(node, snapshot, ""))
+                case Finish(reason=reason) | Send(SaveRequested(last=True, reason=reason)):
+                    self.oracle.halts(reason)
+                    raise _Ended
+
+    def _may_change_leader(self):
+        if self.clock.rng.random() < self.job.leader_changes:
+            self.clock.log("the leader changes")
+            self._stage.now = self.clock.now
+            self._stage.succeed()
+
+    def _next_plan(self):
+        stage = self._stage
+        began = self.clock.now
+        self._obey()
+        while stage.controller.phase is not Phase.REBUILDING:
+            self.clock.check(self.clock.now < began + HOUR, "the job waits for a plan in vain")
+            if order := self._quiesce:
+                self._quiesce = None
+                if not order.in_place:
+                    self._warm = set()
+                stage.processes = dict.fromkeys(self._warm, (Origin.KEPT,))
+                stage.hold({name: plan for name, (plan, _) in self._snapshots.items()})
+                stage.answer()
+            else:
+                self.clock.now += 1
+                stage.handle(Tick())
+            self._obey()
+        return stage.plan
+
+    # The ranks.
+
+    def _start(self, plan):
+        clock = self.clock
+        clock.log("%s", _Shown(plan))
+        self.oracle.planned(plan)
+        restore = plan.snapshots.restore
+        self.newest = self._reported = self._snapshots[restore][1] if restore else self._saved
+        self._snapshots = {k: v for k, v in self._snapshots.items() if k.step < plan.resume_step}
+        is_warm = plan.is_in_place and self._warm >= plan.members
+        self._warm |= plan.members
+        clock.now += self.job.start_seconds * (IN_PLACE if is_warm else 1)
+        self._stage.report_all(
+            PhaseDone(plan.generation, member, RecoveryPhase.RESUME, clock.now)
+            for _, member in plan.placement
+        )
+        self._may_change_leader()
+        self.ranks = Ranks(self, plan, self.newest)
+        self._has_committed = False
+
+    def _train(self, until):
+        """Train until the controller stops the ranks, or return True once the allocation ends."""
+        ranks, clock = self.ranks, self.clock
+        rerun = ranks.plan.pending_rerun
+        tick_at = clock.now
+        last = self.job.steps
+        while ranks.state.step < last:
+            step = ranks.state.step
+            is_rerunning = rerun is not None and step <= rerun.step
+            if clock.now >= until and not is_rerunning:
+                break
+            event = min(last, self._events[bisect_left(self._events, step)])
+            steps = int((min(tick_at, until) - clock.now) / ranks.step_seconds)
+            if not self._has_committed:
+                steps = max(steps, self.job.snapshot_interval)
+            ranks.train(min(event - step, max(1, steps)))
+            if is_rerunning or clock.now >= tick_at:
+                if is_rerunning or not self._has_committed:
+                    self._changed_at = clock.now
+                self._commit()
+                self._stage.handle(Tick())
+                self._obey()
+                tick_at = self._next_tick()
+            if self._quiesce and self._quiesce.urgent:
+                return False
+            if self._quiesce:
+                last = min(last, ranks.state.step + PAUSE_STEPS)
+            elif rerun is None or ranks.state.step > rerun.step:
+                self.oracle.trains_undisturbed()
+        self.snapshot(ranks.state)
+        self._commit()
+        return not self._quiesce or last == self.job.steps
+
+    def _next_tick(self):
+        """The controller has nothing to do about most steps, so it hears of ever fewer."""
+        now = self.clock.now
+        calm = now - self._changed_at
+        ends = (ban.until for ban in self._bans if ban.until and ban.until > now)
+        return min([now + calm * (3 if calm < 60 else 30), *ends])
+
+    def snapshot(self, state):
+        plan = self.ranks.plan
+        self.newest = state
+        self._snapshots[SnapshotId(plan.generation, state.step - 1)] = plan, state
+        if len(self._snapshots) > (5 if self.job.policy == "rollback" else 1):
+            del self._snapshots[next(iter(self._snapshots))]
+
+    def _commit(self):
+        if self._reported is self.newest:
+            return
+        self._reported = self.newest
+        plan, now, step = self.ranks.plan, self.clock.now, self.newest.step - 1
+        began = now - self.ranks.step_seconds
+        self._stage.report_all(
+            step_done(plan.generation, member, step, now, replica=place.replica, started_at=began)
+            for place, member in (plan.placement[:1] if self._has_committed else plan.placement)
+        )
+        if not self._has_committed:
+            self._has_committed = True
+            self.journal.add(ResumedEntry(at=now, generation=plan.generation, step=step))
+
+    def send(self, anomaly):
+        """Take a rank's report to the controller."""
+        if anomaly.step < self.newest.step:
+            # It only tells of a spike that is committed.
+            self._stage.report(anomaly.member.device.node, anomaly)
+            return
+        verdict = anomaly.diagnosis, anomaly.remedy, [str(it.device) for it in anomaly.suspects]
+        self.clock.log("step %d is %s, so %s %s: %s", anomaly.step, *verdict, anomaly.reason)
+        self.oracle.figures[f"{anomaly.diagnosis}, so {anomaly.remedy}"] += 1
+        self._commit()
+        self._stage.report(anomaly.member.device.node, anomaly)
+        self._may_change_leader()
+        # A fence may arrive before the step's snapshot is complete.
+        if self.clock.rng.random() < 0.5:
+            self._obey()
+            if self._quiesce and self._quiesce.urgent:
+                raise Abandoned
+
+
+class _Shown:
+    """A plan's line in the log, which is formatted only if the run fails."""
+
+    def __init__(self, plan):
+        self._plan = plan
+
+    def __str__(self):
+        plan = self._plan
+        rows = (" ".join(str(it.device)[4:] for _, it in row) for row in plan.rows.values())
+        text = f"plan {plan.generation} [{' | '.join(rows)}] from step {plan.resume_step}"
+        if plan.pending_rerun:
+            text += f" to rerun step {plan.pending_rerun.step}"
+        return text + ", under close watch" * bool(plan.snapshots.watch_until)
+
+
+def faulty_world(seed):
+    return _World(seed, with_faulty_gpu(seed), FaultyOracle)
+
+
+def healthy_world(seed):
+    return _World(seed, with_spiky_data(seed), HealthyOracle)

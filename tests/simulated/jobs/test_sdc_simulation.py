@@ -1,0 +1,56 @@
+"""With default settings, a job finds the GPU that computes wrongly, and blames no other.
+
+``make test`` plays 24 seeds of each kind, ``make chaos`` 1,000. EVERSTEP_SIM_SEEDS sets another
+number, EVERSTEP_SIM_SEED plays one alone, and ``pytest -s`` shows the figures.
+"""
+
+import os
+from collections import Counter
+
+from sdc_world import faulty_world, healthy_world
+
+CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
+SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "24")))
+
+
+def test_the_faulty_gpu_does_no_harm_and_goes_in_99_percent_of_the_seeds():
+    figures = Counter()
+    misses = {}
+    for seed in SEEDS:
+        world = faulty_world(seed)
+        figures += world.run()
+        if world.oracle.miss:
+            misses[seed] = world.oracle.miss
+    gone, judged = figures["gone"], figures["ten errors"]
+    print(
+        f"\nOf {len(SEEDS)} jobs with a faulty GPU, {judged} had ten errors within one window, "
+        f"counting those that its removal avoided. It had gone in {gone} "
+        f"({gone / max(1, judged):.1%}), and alone in {figures['alone']}. Where its replica had "
+        f"other GPUs, it went alone in {figures['alone with peers']} of "
+        f"{figures['gone with peers']}. Missed seeds: {list(misses)}."
+    )
+    if gone < 0.99 * judged:
+        raise misses[min(misses)]
+    if len(SEEDS) >= 24:
+        assert judged > len(SEEDS) / 2
+        verdicts = "persistent, so fence", "transient, so redo", "transient, so continue"
+        assert all(figures[it] for it in verdicts), figures
+
+
+def test_spiky_data_costs_no_gpu_and_little_time_for_all_seeds():
+    figures = Counter()
+    waste = 0.0
+    for seed in SEEDS:
+        world = healthy_world(seed)
+        figures += world.run()
+        figures["spikes"] += len(world.job.spikes)
+        waste = max(waste, world.oracle.waste)
+    print(
+        f"\nNone of {len(SEEDS)} healthy jobs lost a GPU. Of their {figures['spikes']} bad "
+        f"batches, {figures['transient, so continue']} were normal in a rerun. Reruns cost the "
+        f"{figures['long runs']} long runs without a policy at most {waste:.3%} of their time."
+    )
+    if len(SEEDS) >= 24:
+        assert figures["long runs"]
+        diagnoses = "correct", "transient", "undecided"
+        assert all(figures[f"{it}, so continue"] for it in diagnoses), figures
