@@ -126,10 +126,7 @@ class JobMetrics:
         )
         text = "Seconds from one committed step to the next, including any recovery between them."
         yield self._counts.steps.family("step_seconds", text)
-        text = (
-            "Median seconds per step with all GPUs, or during a slowdown that of the recent steps. "
-            "The value is 0 until it has been measured."
-        )
+        text = "Median seconds per step with all GPUs. The value is 0 until it has been measured."
         yield gauge("usual_step_seconds", text, self._stats.time_breakdown.usual_seconds)
         text = "Seconds per step at the job's full speed, or 0 until it has been measured."
         seconds = self._stats.time_breakdown.full_speed_seconds

@@ -47,7 +47,8 @@ from everstep.elastic.protocol.journal.training import (
     UserCodeReturnedEntry,
     UserCodeSlowEntry,
 )
-from everstep.elastic.run_files.full_speed import FullSpeed, Slowdown, Strength
+from everstep.elastic.run_files.full_speed import FullSpeed, Strength
+from everstep.elastic.run_files.speed_record import Slowdown
 from everstep.elastic.run_files.step_seconds import StepSeconds
 from everstep.elastic.run_files.workloads import Workload, Workloads
 
@@ -182,7 +183,7 @@ class TimeBreakdown:
     recoveries: list[Recovery] = field(default_factory=list)
     late_steps: float = 0.0
     usual_seconds: float = 0.0
-    """The median time of a step with all GPUs, or of those in a slowdown. It is 0 at first."""
+    """The latest median time of a step with all GPUs, or 0 before the first such step."""
     _totals: dict[State, float] = field(default_factory=lambda: dict.fromkeys(State, 0.0))
     _settled_to: float = math.nan
     _launched_at: float = math.inf
@@ -227,7 +228,7 @@ class TimeBreakdown:
 
     @property
     def slowdown(self) -> Slowdown | None:
-        """The slowdown of the latest steps with all GPUs, if they had one."""
+        """The slowdown of the latest steps, if they had one."""
         return self._speed.slowdown
 
     def seconds(self, now: float | None = None) -> dict[State, float]:
@@ -364,6 +365,8 @@ class TimeBreakdown:
             strength = strength._replace(share=samples / self._batch)
         elif varied:
             strength, defers = strength._replace(share=1.0), False
+        if self._workloads.is_warm_up(line["step"]):
+            strength = strength._replace(is_warm_up=True)
         batch = self._batch if defers else line.get("samples") or self._batch
         return _Commit(
             line["at"],
@@ -490,10 +493,8 @@ class TimeBreakdown:
 
     def _measure(self, work: Sequence[float], strength: Strength) -> list[float]:
         """Record the durations of uninterrupted steps, and return their times at full speed."""
-        speed = self._speed
-        productive = speed.add(work, strength)
-        usual = speed.slowdown.step_seconds if speed.slowdown else speed.measured.value
-        self.usual_seconds = usual or self.usual_seconds
+        productive = self._speed.add(work, strength)
+        self.usual_seconds = self._speed.measured.value or self.usual_seconds
         return productive
 
     def _settle_work(self, commits: Iterable[float], strength: Strength) -> None:

@@ -15,7 +15,7 @@ from xxhash import xxh3_64_hexdigest
 
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
-from everstep.elastic.run_files.full_speed import WINDOW_STEPS, FullSpeed
+from everstep.elastic.run_files.full_speed import FullSpeed
 
 ROUTER_WARM_UP_STEPS = 1000
 """The first steps of an MoE, whose speed rises or falls while its routers learn. In Megatron-LM's
@@ -27,8 +27,7 @@ KEPT = 16
 class Workload(NamedTuple):
     """The properties that determine how long a step takes at full speed.
 
-    `program` identifies the command, the code and any update. `warm_up` counts down the windows of
-    an MoE's warm-up, so that none of them is compared with later steps.
+    `program` identifies the command, the code and any update.
     """
 
     program: tuple[str, ...] = ()
@@ -37,7 +36,6 @@ class Workload(NamedTuple):
     size: int = 0
     stage: int = 0
     batch: int = 0
-    warm_up: int = 0
 
 
 @dataclass(slots=True)
@@ -68,6 +66,7 @@ class Workloads:
         self._command = entry.command_digest or f"unknown at {entry.at}"
         if not entry.command_digest:
             del self._speeds[:-1]
+        self.speed.start_again()
         self._is_moe = bool(entry.is_moe)
         # A controller may know only some of the files, so unequal lists alone show no change.
         if isinstance(entry, StartEntry) or entry.changed_code:
@@ -79,9 +78,12 @@ class Workloads:
         """Note an update, which may have changed any flag or code."""
         self._update = entry.id
 
+    def is_warm_up(self, step: int) -> bool:
+        """Return whether the speed of this step may still change by itself."""
+        return self._is_moe and step < ROUTER_WARM_UP_STEPS
+
     def of_step(self, line: Mapping[str, Any], size: int, batch: int) -> Workload:
         """Return the workload of a line of steps.jsonl, in a job of `size` replicas."""
-        warm_up = ROUTER_WARM_UP_STEPS // WINDOW_STEPS - line["step"] // WINDOW_STEPS
         return Workload(
             (self._command, self._code, self._update),
             line.get("gpu_type") or "",
@@ -89,7 +91,6 @@ class Workloads:
             size,
             line.get("stage") or 0,
             batch,
-            max(0, warm_up) if self._is_moe else 0,
         )
 
     def use(self, workload: Workload) -> None:

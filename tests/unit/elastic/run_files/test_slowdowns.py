@@ -10,7 +10,8 @@ from test_goodput import Run
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.run_files import cached_stats
 from everstep.elastic.run_files.attention import Urgency, attention_for
-from everstep.elastic.run_files.full_speed import FullSpeed, Slowdown, Strength
+from everstep.elastic.run_files.full_speed import FullSpeed, Strength
+from everstep.elastic.run_files.speed_record import Slowdown
 from everstep.elastic.run_files.status import job_status
 from everstep.elastic.run_files.workloads import Workload, Workloads
 from everstep.trainer.views.report import report
@@ -83,7 +84,6 @@ def test_each_new_leader_serves_the_full_speed_from_the_cache(job):
         read = [metrics.add(entry) for entry in metrics.unread(job.run_dir)]
         values = {it.name: it.value for family in metrics.collect(job.at) for it in family.samples}
         assert values["everstep_full_speed_step_seconds"] == pytest.approx(10.0)
-        assert values["everstep_usual_step_seconds"] == pytest.approx(20.0)
     assert len(read) == 500
 
 
@@ -100,7 +100,7 @@ def test_a_creeping_slowdown_is_compared_with_the_beginning(job):
 
 
 def test_a_job_that_began_slowly_learns_its_full_speed(tmp_path):
-    Job(tmp_path).steps(1000, 20.0).steps(100, 10.0).steps(300, 20.0).check_half_speed()
+    Job(tmp_path).steps(1000, 20.0).steps(350, 10.0).steps(300, 20.0).check_half_speed()
 
 
 @pytest.mark.parametrize("launch", [{}, {"code": {"pretrain.py": "1"}}], ids=["all", "some_files"])
@@ -136,6 +136,37 @@ def test_missing_gpus_are_no_slowdown(job):
     assert status.time_breakdown["degraded"] == pytest.approx(4000, rel=0.01)
 
 
+def test_a_job_that_never_had_all_its_gpus_can_slow_down(job):
+    status = job.requeue(0.97, command_digest="b").steps(400, 10.0).steps(900, 20.0).status()
+    assert str(status.slowdown) == str(HALF_SPEED)
+    assert status.goodput_last_hour == pytest.approx(0.485, abs=0.01)
+
+
+def test_a_few_fast_windows_set_no_record(job):
+    job.steps(200, 8.0).steps(800, 10.0).check_full_speed()
+
+
+def test_a_requeue_that_cures_a_slowdown_ends_it_within_a_window(job):
+    assert job.steps(230, 20.0).requeue().steps(55, 10.0).status().slowdown is None
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [([10, 10, 20], [20, 20, 40]), ([1] * 7 + [9], [2] * 7 + [18]), ([10], [10, 10, 10, 40, 40])],
+)
+def test_uneven_steps_hide_no_slowdown(before, after):
+    speed = FullSpeed()
+    speed.add(before * 500, Strength())
+    assert speed.slowdown is None
+    speed.add(after * 2000, Strength())
+    assert speed.slowdown and speed.seconds == pytest.approx(before[0], rel=0.01)
+
+
+def test_half_speed_in_the_warm_up_of_an_moe_stays_a_slowdown(tmp_path):
+    status = Job(tmp_path, is_moe=True).steps(800, 10.0).steps(1000, 20.0).status()
+    assert status.slowdown and status.goodput_last_hour < 0.8
+
+
 def test_a_smaller_size_is_no_slowdown(job):
     job.plan(full_replicas=2).steps(400, 20.0, gpus=4).check_full_speed()
 
@@ -155,7 +186,7 @@ def test_iterations_without_a_line_set_no_record(job):
     job.check_full_speed()
 
 
-@pytest.mark.parametrize("first", [6.0, 20.0], ids=["gets_slower", "gets_faster"])
+@pytest.mark.parametrize("first", [7.0, 20.0], ids=["gets_slower", "gets_faster"])
 def test_the_warm_up_of_an_moe_is_no_slowdown_and_hides_no_later_one(tmp_path, first):
     job = Job(tmp_path, is_moe=True).steps(300, first)
     for part in range(10):
