@@ -14,8 +14,8 @@ order of arrival does not matter. `health.rules` defines the effect of each sign
 - **Repetition.** An error that recurs on one device is worse than a single error.
   One error may write several lines and be reported by several probes, so
   reports within `ONE_FAILURE_SECONDS` count once.
-- **Rate limit.** The number of events per hour is limited, and further events are only counted. A
-  fatal failure is always reported.
+- **Rate limit.** The number of events per hour is limited for each severity, and further events are
+  only counted. A fatal failure is always reported.
 - **Old errors.** An error from before monitoring started counts only if it lasts until a reboot,
   and an XID then counts only against its own GPU.
 - **Recovery.** If the rule has ``ends: quiet``, a degraded device is healthy after `QUIET_SECONDS`
@@ -50,7 +50,7 @@ QUIET_SECONDS = 3600.0
 RETURN_SECONDS = 60.0
 HOUR_SECONDS = 3600.0
 DEVICE_EVENTS, NODE_EVENTS = 10, 40
-"""The most non-fatal failure events that are reported per hour for a device and for a node."""
+"""The most events of each non-fatal severity that a device and a node report per hour."""
 LONGEST_TEXT = 200
 MOST_REPEATS = 100
 
@@ -117,8 +117,6 @@ class _Device:
         default_factory=lambda: defaultdict(lambda: deque(maxlen=MOST_REPEATS))
     )
     """The times at which each hardware signal occurred within the last day, by its label."""
-    events: deque[float] = field(default_factory=deque)
-    """The times of the failure events reported within the last hour."""
     exited: tuple[float, str] | None = None
     """The time and the failure identifier of the latest process exit."""
 
@@ -144,7 +142,9 @@ class HardwareHealth:
         self._lasting: dict[str, float] = {}
         self._waiting: list[_Waiting] = []
         self._recent: deque[tuple[float, DeviceId, _Sign, str]] = deque(maxlen=4 * len(devices))
-        self._events: deque[float] = deque()
+        # The times of the last hour's events, for each device and (under None) the whole node.
+        self._events: defaultdict[tuple[DeviceId | None, Severity], deque[float]]
+        self._events = defaultdict(deque)
         self._dropped = 0
         self._number = 0
 
@@ -233,9 +233,9 @@ class HardwareHealth:
             device.codes.pop(message.code, None)
             if rule.follows and device.has_any(device.codes, now - ONE_FAILURE_SECONDS):
                 return
+            device.codes[message.code] = now
             if device.has_any(rule.settled_by, now - SETTLED_SECONDS):
                 return
-            device.codes[message.code] = now
             self._settle(message)
         wait = 0.0
         if rule.follows:
@@ -292,11 +292,25 @@ class HardwareHealth:
         first_gpu = message.device if spreads and message.device in self._devices else None
         where = f" ({first_gpu})" if first_gpu else ""
         evidence = f"{message.label}, {rule.name}{where}{text}"[:LONGEST_TEXT]
-        sign = self._sign(rule, section, message.device, message.label, evidence, now)
+        label = message.label
+        settled = None if rule.repeats else self._settled_xid(message, now)
+        if settled is not None:
+            # An XID that is harmless alone must not hide that a memory error repeats.
+            label = f"XID {settled}"
+            rule = replace(rule, repeats=self._rules.xid[settled].repeats)
+        sign = self._sign(rule, section, message.device, label, evidence, now)
         sign = sign._replace(first_gpu=first_gpu)
         if message.is_fatal and rule.by_message:
             return sign._replace(severity=Severity.FATAL)
         return sign
+
+    def _settled_xid(self, message: Message, now: float) -> int | None:
+        """Return the XID in whose place `message` is reported, if any."""
+        if message.device is None or message.device not in self._devices:
+            return None
+        device = self._devices[message.device]
+        codes = (code for code, rule in self._rules.xid.items() if message.code in rule.settled_by)
+        return next((it for it in codes if device.has_any([it], now - ONE_FAILURE_SECONDS)), None)
 
     def _sign(
         self,
@@ -374,7 +388,7 @@ class HardwareHealth:
             event = self._event(device, sign, same_as, now)
             self._devices[device].trouble = _trouble(event, sign, now)
             self._recent.append((now, device, sign, event.id))
-            if severity is Severity.FATAL or self._may_report(device, now):
+            if severity is Severity.FATAL or self._may_report(device, severity, now):
                 yield event
             else:
                 yield from self._drop()
@@ -387,7 +401,7 @@ class HardwareHealth:
         if sign.scope is Scope.WORKLOAD or sign.severity is Severity.TRANSIENT:
             if lasted:
                 return
-            if self._may_report(None, now):
+            if self._may_report(None, sign.severity, now):
                 yield self._event(first, sign, same_as, now)
             else:
                 yield from self._drop()
@@ -409,7 +423,7 @@ class HardwareHealth:
         event = self._event(first, sign, (*same_as, *exits), now)
         for known in worse.values():
             known.trouble = _trouble(event, sign, now)
-        if sign.severity is Severity.FATAL or self._may_report(None, now):
+        if sign.severity is Severity.FATAL or self._may_report(None, sign.severity, now):
             yield event
         else:
             yield from self._drop()
@@ -450,15 +464,16 @@ class HardwareHealth:
 
     # Rate limits and recovery.
 
-    def _may_report(self, device: DeviceId | None, now: float) -> bool:
+    def _may_report(self, device: DeviceId | None, severity: Severity, now: float) -> bool:
         """Return whether the hourly limits allow another event, and count the event if so."""
-        own = self._devices[device].events if device is not None else deque[float]()
-        for events in (self._events, own):
+        of_node = self._events[None, severity]
+        own = self._events[device, severity] if device is not None else deque[float]()
+        for events in (of_node, own):
             while events and events[0] <= now - HOUR_SECONDS:
                 events.popleft()
-        if len(self._events) >= NODE_EVENTS or len(own) >= DEVICE_EVENTS:
+        if len(of_node) >= NODE_EVENTS or len(own) >= DEVICE_EVENTS:
             return False
-        self._events.append(now)
+        of_node.append(now)
         own.append(now)
         return True
 

@@ -25,7 +25,8 @@
 #   by_message   If true, the error is fatal when its message says "Fatal".
 #   follows      If true, the XID counts only if the GPU has no other error within 5 s, because it
 #                is usually a consequence of another error.
-#   settled_by   The XIDs that may follow within 1 s, and are then reported instead.
+#   settled_by   The XIDs that may follow within 1 s, and are then reported instead. If
+#                their own repeats never count, those of this error do.
 # Further fields for readings:
 #   above, below   A value beyond this bound is an error once it has lasted `seconds` (default 0).
 #   rises          A counter is an error if it rises by this much within `seconds`, in `windows`
@@ -80,7 +81,7 @@ xid:
   92: {name: many single-bit ECC errors, severity: degraded, scope: device, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   93: {name: InfoROM wear limit, severity: transient, scope: device, repeats: 0, nvidia: "IGNORE, then CONTACT_SUPPORT"}
   # A rank that dies in an NVLS collective causes 94 and 137 on healthy GPUs. Bad memory also shows
-  # in 63, 64 or uncorrectable_ecc.
+  # in 48, 63, 64 or uncorrectable_ecc.
   94: {name: "contained memory error, which affects only this program", severity: transient, scope: workload, repeats: 0, nvidia: "RESTART_APP, then IGNORE"}
   95: {name: "uncontained memory error, which affects all programs on the GPU", severity: fatal, scope: device, ends: reset, nvidia: "RESET_GPU, then IGNORE"}
   96: {name: "video, JPEG or optical flow engine error", severity: transient, scope: workload, nvidia: "CONTACT_SUPPORT / RESTART_APP, then CONTACT_SUPPORT"}

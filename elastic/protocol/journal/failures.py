@@ -276,8 +276,8 @@ class ProbeEntry(JournalEntry, frozen=True, kw_only=True, tag="probe"):
 class SignsDroppedEntry(JournalEntry, frozen=True, kw_only=True, tag="signs_dropped"):
     """A node dropped hardware events because it reached its rate limit.
 
-    A node reports at most 40 hardware events an hour and 10 per GPU, apart from those of GPUs
-    that fail. This entry is written after 1, 10, 100 dropped events and so on.
+    A node reports at most 40 transient hardware events an hour and 10 per GPU, as many that
+    degrade GPUs, and all fatal ones. This entry follows 1, 10, 100 dropped events and so on.
     """
 
     node: int

@@ -26,7 +26,7 @@ from everstep.health.hardware import (
     Outcome,
 )
 from everstep.health.rules import Section
-from everstep.health.signals import HardwareSignal, Message, Reading
+from everstep.health.signals import HardwareSignal, Message, Reading, may_be_from_neighbor
 
 RULES = load_rules()
 DEVICES = tuple(DeviceId(0, index) for index in range(8))
@@ -383,6 +383,26 @@ def test_xids_of_a_dying_ranks_neighbors_never_add_up(
             seen(health, switch, *(xid(code, it) for it in DEVICES[:neighbors]), at=at + after)
         seen(health, at=at + 20.0)
         assert not health.degraded | health.failed
+
+
+@pytest.mark.parametrize("codes", [(48, 94), (94, 48), (48, 171, 94), (137, 94, 172)])
+def test_third_contained_double_bit_error_degrades_its_gpu(codes: tuple[int, ...]) -> None:
+    health = node()
+    for at in (0.0, 600.0, 1200.0):
+        assert not health.degraded
+        for code in codes:
+            seen(health, xid(code), at=at)
+        events = seen(health, at=at + 2.0)
+        assert not any(may_be_from_neighbor(it.signals, it.severity) for it in events)
+    assert (health.degraded, health.failed) == ({FIRST}, set())
+
+
+def test_harmless_xids_do_not_silence_a_gpu_that_degrades() -> None:
+    health = node()
+    for number in range(NODE_EVENTS):
+        seen(health, *(xid(145, device) for device in DEVICES[:4]), at=10.0 * number)
+    (event,) = seen(health, xid(92), at=1000.0)
+    assert event.severity is Severity.DEGRADED
 
 
 SIGNALS = st.one_of(
