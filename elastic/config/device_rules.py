@@ -30,8 +30,8 @@ from everstep.health.events import FaultKind, Scope, Severity
 from everstep.health.rules import Ends, ReadingRule, Rule, Rules, Section
 
 NUMBERED = (Section.XID, Section.RECOVERY_ACTION)
-RETIRED = ((Section.CONDITION, "nic_missing"),)
-"""The rules that files for earlier releases may have, but that no probe reports any more."""
+RETIRED = {(Section.CONDITION, "nic_missing"): "readings.nic_down and readings.nic_partly_down"}
+"""The rules that files for earlier releases may have, and those that apply instead."""
 CHOICES = {
     "severity": Severity,
     "repeated": Severity,
@@ -71,6 +71,14 @@ def load_rules(path: str | None = None) -> Rules:
         raise RulesRefused("\n".join([f"health.policy: {path} cannot be used:", *lines]))
     sections = {name: {**getattr(rules, name), **_rows(name, tree.get(name))} for name in Section}
     return Rules(**sections)
+
+
+def retired_rules(path: str | None) -> Iterator[str]:
+    """Yield a warning for each rule in the file at `path` that has no effect any more."""
+    rules = load_rules(path)
+    for (section, code), successors in RETIRED.items():
+        if code in getattr(rules, section):
+            yield f"health.policy: {section}.{code} in {path} has no effect. Use {successors}."
 
 
 @cache

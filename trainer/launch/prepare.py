@@ -18,6 +18,7 @@ import yaml
 from msgspec import structs
 
 from everstep.elastic.checkpoint.folder import list_checkpoints
+from everstep.elastic.config.device_rules import retired_rules
 from everstep.elastic.faults.faults_file import dump_faults
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.run_spec import RunSpec
@@ -81,6 +82,9 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
         resumes = start.newest is not None and not role.is_launched
         if config.checkpoint.initial and not (problems or resumes):
             _check_initial(config, run)
+        if role.has_controller and not (problems or role.is_launched):
+            for warning in retired_rules(config.health.policy):
+                print(f"WARNING: {warning}", file=sys.stderr)
     except (ValueError, OSError) as error:
         problems.append(str(error))
     if problems:
