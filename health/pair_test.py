@@ -5,8 +5,9 @@ passed. All other nodes pair up again too, which shows whether the whole network
 meanwhile. It has too if most pairs keep failing, so that half of the nodes never pass. Two rounds
 usually suffice, however many nodes there are.
 
-Two nodes of one NVLink domain, such as an NVL72 rack, use no network adapter. So pairs across
-domains and pairs within them are tested one after the other, and a node must pass in both.
+Two nodes of one NVLink domain, such as an NVL72 rack, normally use no network adapter. So the
+network is tested with NVLink between nodes turned off, then each rack's NVLink, and a node must
+pass in both. A job within one rack needs no network.
 """
 
 from __future__ import annotations
@@ -70,23 +71,33 @@ class PairTest:
     def __init__(self, nodes: Iterable[int], domains: Mapping[int, str] | None = None) -> None:
         self.nodes = sorted(nodes)
         self.rounds = 0
-        self._domains = {node: (domains or {}).get(node) or node for node in self.nodes}
-        sizes = Counter(self._domains.values())
-        in_racks = {node: domain for node, domain in self._domains.items() if sizes[domain] > 1}
+        racks = {node: (domains or {}).get(node) or node for node in self.nodes}
+        sizes = Counter(racks.values())
+        in_racks = {node: rack for node, rack in racks.items() if sizes[rack] > 1}
         self._parts: list[_PathTest] = []
         if len(sizes) > 1 or not in_racks:
-            self._parts.append(_PathTest(PathKind.NETWORK, self._domains))
+            self._parts.append(_PathTest(PathKind.NETWORK, racks))
         if in_racks:
             self._parts.append(_PathTest(PathKind.NVLINK, in_racks))
 
     @property
+    def _part(self) -> _PathTest:
+        return self._parts[0] if self._parts[0].pairs else self._parts[-1]
+
+    @property
     def pairs(self) -> list[Pair]:
         """The pairs of the next round."""
-        return next((part.pairs for part in self._parts if part.pairs), [])
+        return self._part.pairs
 
-    def path_between(self, one: int, other: int) -> PathKind:
-        """Return the kind of path that a pair tests."""
-        return _path_between(self._domains, one, other)
+    @property
+    def path(self) -> PathKind:
+        """The kind of path that the next round tests."""
+        return self._part.path
+
+    @property
+    def avoids_nvlink(self) -> bool:
+        """Whether the next round must turn off NVLink between nodes."""
+        return self.path is PathKind.NETWORK and len(self._parts) > 1
 
     def paths_of(self, node: int) -> list[PathKind]:
         """Return the kinds of path on which a node must pass."""
@@ -95,16 +106,15 @@ class PairTest:
     def record(self, results: Mapping[Pair, PairResult]) -> None:
         """End a round. A pair without a result could not run, which counts against neither node."""
         self.rounds += 1
-        next(part for part in self._parts if part.pairs).record(results)
+        self._part.record(results)
 
     @property
     def verdict(self) -> Verdict:
         """The verdict after the rounds so far."""
-        bad = self._bad_nodes()
         # One rack's broken NVLink is no outage, because the job may train on the others.
-        widest = self._parts[0]
-        if widest.is_outage and not (len(bad) == 1 and widest.is_explained_by(*bad)):
+        if self._parts[0].is_outage:
             return Verdict(Outcome.OUTAGE)
+        bad = {node: error for part in self._parts for node, error in part.bad_nodes().items()}
         unproven = (part.errors.keys() - part.passed for part in self._parts)
         passed = frozenset(self.nodes).difference(*unproven)
         if bad:
@@ -113,36 +123,24 @@ class PairTest:
             return Verdict(Outcome.PASSED, passed=passed)
         return Verdict(Outcome.INCONCLUSIVE, passed=passed)
 
-    def _bad_nodes(self) -> dict[int, str]:
-        # In a small rack, a node that fails on all its paths may lack two partners on any one.
-        passed_anywhere = {node for part in self._parts for node in part.passed}
-        bad = {}
-        for node in self.nodes:
-            everywhere: dict[int, str] = {}
-            for part in self._parts:
-                errors = part.errors.get(node, {})
-                everywhere |= errors
-                if _is_bad(node, errors, part.passed) and not part.has_relapsed:
-                    bad[node] = [*errors.values()][-1]
-            if _is_bad(node, everywhere, passed_anywhere):
-                bad[node] = [*everywhere.values()][-1]
-        return bad
-
 
 class _PathTest:
-    """The rounds on one kind of `path`, among the nodes of `domains`."""
+    """The rounds on one kind of `path`, among the nodes of `racks`."""
 
-    def __init__(self, path: PathKind, domains: Mapping[int, Hashable]) -> None:
+    def __init__(self, path: PathKind, racks: Mapping[int, Hashable]) -> None:
         self.path = path
-        self._domains = domains
-        self._nodes = sorted(domains)
+        self._racks = racks
+        self._fabrics = racks if path is PathKind.NVLINK else dict.fromkeys(racks)
+        """Equal for the nodes that this path connects."""
+        largest_first = sorted(_grouped(racks.keys(), racks), key=len, reverse=True)
+        self._nodes = [node for rack in largest_first for node in rack]
         self._rounds = 0
-        self.pairs = self._next_of_few() if len(domains) < 4 else self._far_apart(self._nodes)
+        self.pairs = self._far_apart(self._nodes)
         self._results: list[tuple[Pair, PairResult]] = []
         self.passed: set[int] = set()
         self.errors: dict[int, dict[int, str]] = {node: {} for node in self._nodes}
         """Each node's errors, by its partner."""
-        self.has_relapsed = False
+        self._has_relapsed = False
 
     def record(self, results: Mapping[Pair, PairResult]) -> None:
         self._rounds += 1
@@ -160,70 +158,77 @@ class _PathTest:
             else:
                 self.passed |= {one, other}
         relapses = sum(bool(result.error) for result in controls)
-        self.has_relapsed = relapses > len(controls) / 2
-        is_over = self.has_relapsed or not results or self._rounds == MAX_ROUNDS
+        self._has_relapsed = relapses > len(controls) / 2
+        is_over = self._has_relapsed or not results or self._rounds == MAX_ROUNDS
         self.pairs = [] if is_over else self._next_pairs()
 
     @property
     def is_outage(self) -> bool:
         failing = [node for node in self._nodes if self.errors[node] and node not in self.passed]
-        return self.has_relapsed or 2 * len(failing) >= len(self._nodes) > 2
+        return self._has_relapsed or 2 * len(failing) >= len(self._nodes) > 2
 
-    def is_explained_by(self, node: int) -> bool:
-        """Return whether every pair that has failed had this node."""
-        return all(node in (one, other) for one in self._nodes for other in self.errors[one])
+    def bad_nodes(self) -> dict[int, str]:
+        """Return the last error of each node that has failed with two partners by its own fault."""
+        stranded = self._stranded()
+        bad = {}
+        for node, errors in self.errors.items():
+            is_own_fault = node in stranded or not self.passed.isdisjoint(errors)
+            if node not in self.passed and len(errors) > 1 and is_own_fault:
+                bad[node] = [*errors.values()][-1]
+        return {} if self._has_relapsed else bad
 
-    def _connects(self, one: int, other: int) -> bool:
-        return _path_between(self._domains, one, other) is self.path
-
-    def _next_of_few(self) -> list[Pair]:
-        """Only one pair runs at a time, so it takes all of them to compare speeds."""
-        pairs = [pair for pair in combinations(self._nodes, 2) if self._connects(*pair)]
-        return pairs[self._rounds :][:1]
+    def _stranded(self) -> set[int]:
+        """Return the nodes of racks in which NVLink has never worked, although it has in others."""
+        working = {self._fabrics[node] for node in self.passed}
+        return {node for node in self._nodes if working and self._fabrics[node] not in working}
 
     def _next_pairs(self) -> list[Pair]:
         if len(self._nodes) < 4:
-            return self._next_of_few()
-        unknown = [it for it in self._nodes if it not in self.passed]
-        suspects = [it for it in unknown if self.errors[it]]
-        suspects = [it for it in suspects if not _is_bad(it, self.errors[it], self.passed)]
-        untested = [it for it in unknown if not self.errors[it]]
-        free = sorted(self.passed)
-        if not free and len(untested) > 1:
-            # Beside a much smaller rack, most nodes have had no partner yet.
-            free = untested
-            untested = []
+            # Only one pair runs at a time, so it takes all of them to compare speeds.
+            return [*combinations(self._nodes, 2)][self._rounds :][:1]
+        # Stranded nodes have only each other, and use all rounds to find a pair that works.
+        stranded = self._stranded()
+        known = self.passed.union(self.bad_nodes()) - stranded
+        partners = self.passed | stranded
+        free = [node for node in self._nodes if node in partners]
+        busy: set[int] = set()
         pairs = []
-        for node in suspects + untested:
-            partners = (it for it in free if it not in self.errors[node])
-            partner = next((it for it in partners if self._connects(node, it)), None)
+        # Nodes that lack their second partner choose first.
+        for node in sorted(self._nodes, key=lambda it: len(self.errors[it]) > 1):
+            if node in known or node in busy:
+                continue
+            partner = self._partner(node, (it for it in free if it not in busy))
             if partner is not None:
-                free.remove(partner)
+                busy |= {node, partner}
                 pairs.append((node, partner))
-        return pairs + self._far_apart(free) if pairs else []
+        controls = [node for node in free if node in self.passed and node not in busy]
+        return pairs + self._far_apart(controls) if pairs else []
+
+    def _partner(self, node: int, free: Iterable[int]) -> int | None:
+        """Prefer another rack, since that is where a job's traffic over the network goes."""
+        neighbor = None
+        for other in free:
+            is_new = other != node and other not in self.errors[node]
+            if is_new and self._fabrics[other] == self._fabrics[node]:
+                if self._racks[other] != self._racks[node]:
+                    return other
+                neighbor = other
+        return neighbor
 
     def _far_apart(self, nodes: list[int]) -> list[Pair]:
         """Pair distant nodes, as neighbors would never leave their switch."""
-        by_domain: defaultdict[Hashable, list[int]] = defaultdict(list)
-        for node in nodes:
-            by_domain[self._domains[node]].append(node)
-        racks = sorted(by_domain.values(), key=len, reverse=True)
-        if self.path is PathKind.NVLINK:
-            return [pair for rack in racks for pair in _at_distance(rack, len(rack) // 2)]
-        distance = max([len(nodes) // 2, *map(len, racks)])
-        return _at_distance([node for rack in racks for node in rack], distance)
+        pairs: list[Pair] = []
+        for connected in _grouped(nodes, self._fabrics):
+            half = len(connected) // 2
+            pairs += zip(connected[:half], connected[half:], strict=False)
+        return pairs
 
 
-def _at_distance(nodes: list[int], distance: int) -> list[Pair]:
-    return list(zip(nodes[:distance], nodes[distance:], strict=False))
-
-
-def _path_between(domains: Mapping[int, Hashable], one: int, other: int) -> PathKind:
-    return PathKind.NVLINK if domains[one] == domains[other] else PathKind.NETWORK
-
-
-def _is_bad(node: int, errors: Mapping[int, str], passed: set[int]) -> bool:
-    return node not in passed and len(errors) > 1 and not passed.isdisjoint(errors)
+def _grouped(nodes: Iterable[int], keys: Mapping[int, Hashable]) -> Iterable[list[int]]:
+    groups: defaultdict[Hashable, list[int]] = defaultdict(list)
+    for node in nodes:
+        groups[keys[node]].append(node)
+    return groups.values()
 
 
 def _usual_seconds(results: Iterable[PairResult]) -> dict[Hashable, float]:

@@ -25,6 +25,8 @@ class RunPairTest(msgspec.Struct, frozen=True, tag="RunPairTest", array_like=Tru
     at: float
     pairs: tuple[NodePair, ...]
     seconds: float
+    avoids_nvlink: bool = False
+    """Whether even two nodes of one NVLink domain must use their network adapters."""
 
 
 class PairTested(msgspec.Struct, frozen=True, tag="PairTested", array_like=True):

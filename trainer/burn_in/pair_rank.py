@@ -37,6 +37,7 @@ class PairRank:
     prefix: str
     seconds: float
     token: str = ""
+    avoids_nvlink: bool = False
 
 
 class Timing(NamedTuple):
@@ -65,6 +66,8 @@ def run_rank(parent: Connection, own: PairRank) -> None:
     # A blocking wait polls too rarely to time an all-reduce.
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "0"
     os.environ.setdefault("NCCL_DEBUG", "WARN")
+    if own.avoids_nvlink:
+        os.environ["NCCL_MNNVL_ENABLE"] = "0"
     try:
         parent.send(Timing(time_all_reduce(own, on_start)))
     except Exception as error:

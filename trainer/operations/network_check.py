@@ -82,7 +82,7 @@ class _Rounds:
         self._log = log
         domains = {node: host.domain for node, host in hosts.items() if not host.problem}
         self._test = PairTest(domains.keys(), domains)
-        self._tries: dict[int, list[tuple[int, Timing]]] = {node: [] for node in hosts}
+        self._tries: dict[int, list[tuple[PathKind, int, Timing]]] = {it: [] for it in hosts}
         """Each node's partners so far, and how it has fared with them."""
 
     def run(self, say: Callable[[str], None]) -> dict[int, tuple[Outcome, str]]:
@@ -103,8 +103,8 @@ class _Rounds:
         results = {}
         for one, other in filter(self._group.present.issuperset, pairs):
             timing = _worst([timings[one], timings[other]])
-            self._tries[one].append((other, timing))
-            self._tries[other].append((one, timing))
+            self._tries[one].append((self._test.path, other, timing))
+            self._tries[other].append((self._test.path, one, timing))
             if timing.has_run:
                 gpus = self._hosts[one].gpus + self._hosts[other].gpus
                 results[one, other] = PairResult(timing.seconds, timing.error, gpus)
@@ -123,6 +123,7 @@ class _Rounds:
                 rendezvous=self._group.address,
                 prefix=f"round {self._test.rounds} of {pair}",
                 seconds=PAIR_SECONDS,
+                avoids_nvlink=self._test.avoids_nvlink,
             )
             children.append(self._server.start(pair_rank.run_rank, self._log, rank))
         deadline = time.monotonic() + 2 * PAIR_SECONDS
@@ -148,7 +149,7 @@ class _Rounds:
     def _judge_path(
         self, node: int, path: PathKind, verdict: pair_test.Verdict
     ) -> tuple[Outcome, str]:
-        tries = [it for it in self._tries[node] if self._test.path_between(node, it[0]) is path]
+        tries = [(to, it) for over, to, it in self._tries[node] if over is path]
         if verdict.outcome is pair_test.Outcome.OUTAGE:
             # Results from before the outage no longer hold.
             tries = tries[-1:]

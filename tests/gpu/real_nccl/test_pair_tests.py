@@ -23,7 +23,8 @@ MEMBERS = tuple(Member(DeviceId(node, index), 1) for node in range(2) for index 
 def results_of_pair(trouble=None, awaited=4):
     """Return the results of the last `awaited` workers. `trouble` is called for the last."""
     agent = Child(lambda connection: serve(connection, "127.0.0.1"), [])
-    order = RunPairTest(2, 1.0, (NodePair(MEMBERS, agent.connection.recv_bytes().decode()),), 200)
+    pair = NodePair(MEMBERS, agent.connection.recv_bytes().decode())
+    order = RunPairTest(2, 1.0, (pair,), 200, avoids_nvlink=True)
     testers = []
     # No rank has the GPU of its own number.
     for gpu, member in zip((3, 2, 1, 0), MEMBERS, strict=True):
@@ -39,8 +40,17 @@ def results_of_pair(trouble=None, awaited=4):
     return [tester.result() for tester in testers[-awaited:]]
 
 
+def forbid_nvlink():
+    def all_reduce(data, plain=dist.all_reduce):
+        assert os.environ["NCCL_MNNVL_ENABLE"] == "0"
+        plain(data)
+
+    os.environ["NCCL_MNNVL_ENABLE"] = "1"
+    dist.all_reduce = all_reduce
+
+
 def test_a_healthy_pair_passes():
-    results = call(results_of_pair, gpus=4)
+    results = call(results_of_pair, forbid_nvlink, gpus=4)
     assert [(it.member, it.error, it.has_run) for it in results] == [(m, "", True) for m in MEMBERS]
     assert all(it.seconds > 0 for it in results)
 

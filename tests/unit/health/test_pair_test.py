@@ -1,5 +1,7 @@
 """Which nodes the pair test names, and in how many rounds."""
 
+from itertools import combinations
+
 import pytest
 
 from everstep.health.pair_test import Outcome, PairResult, PairTest
@@ -14,7 +16,7 @@ def run(nodes, result_of, domains=None):
     while test.pairs:
         busy = [node for pair in test.pairs for node in pair]
         assert len(busy) == len(set(busy))
-        results = {pair: result_of(set(pair), test.rounds) for pair in test.pairs}
+        results = {pair: result_of(set(pair), test) for pair in test.pairs}
         test.record({pair: result for pair, result in results.items() if result})
     return test
 
@@ -50,12 +52,12 @@ def test_an_outage_names_nobody(nodes):
 
 
 def test_an_outage_that_begins_in_the_first_round_names_nobody():
-    test = run(8, lambda pair, rounds: BROKEN if rounds or 3 in pair else GOOD)
+    test = run(8, lambda pair, test: BROKEN if test.rounds or 3 in pair else GOOD)
     assert test.verdict.outcome is Outcome.OUTAGE
 
 
 def test_a_node_that_fails_only_once_passes():
-    test = run(8, lambda pair, rounds: BROKEN if 3 in pair and not rounds else GOOD)
+    test = run(8, lambda pair, test: BROKEN if 3 in pair and not test.rounds else GOOD)
     assert test.verdict.outcome is Outcome.PASSED
 
 
@@ -72,8 +74,8 @@ def test_a_node_with_fewer_gpus_may_be_slower():
 def in_racks(racks, fails, fault=BROKEN):
     """`racks` has a letter for each node, and `fails` gets a pair and whether it is on NVLink."""
 
-    def result_of(pair, _):
-        is_on_nvlink = len({racks[node] for node in pair}) == 1
+    def result_of(pair, test):
+        is_on_nvlink = len({racks[node] for node in pair}) == 1 and not test.avoids_nvlink
         if fails(pair, is_on_nvlink):
             return fault
         return PairResult(0.1) if is_on_nvlink else GOOD
@@ -98,15 +100,49 @@ def test_a_node_that_reaches_nobody_is_named_in_racks_of_any_size(racks):
         assert in_racks(racks, lambda pair, _, bad=bad: bad in pair).bad_nodes.keys() == {bad}
 
 
-def test_nodes_that_got_no_partner_in_another_rack_have_not_passed():
-    verdict = in_racks("a" * 18 + "b", lambda *_: False)
-    assert (verdict.outcome, len(verdict.passed)) == (Outcome.INCONCLUSIVE, 5)
+@pytest.mark.parametrize("small", [1, 2, 4])
+def test_every_adapter_is_tested_beside_a_small_rack(small):
+    racks = "a" * 18 + "b" * small
+    assert in_racks(racks, lambda *_: False).outcome is Outcome.PASSED
+    for bad in range(len(racks)):
+        verdict = in_racks(racks, lambda pair, on, bad=bad: bad in pair and not on)
+        assert verdict.bad_nodes.keys() == {bad}
+
+
+@pytest.mark.parametrize("size", [2, 4, 7, 14])
+@pytest.mark.parametrize("before", [0, 9, 18])
+def test_a_smaller_rack_that_is_cut_off_is_named(size, before):
+    racks = "a" * before + "b" * size + "a" * (18 - before)
+    small = set(range(before, before + size))
+    assert in_racks(racks, lambda pair, _: len(pair & small) == 1).bad_nodes.keys() == small
+    assert in_racks(racks, lambda pair, _: pair & small).bad_nodes.keys() == small
+
+
+def test_a_tray_that_reaches_only_its_own_rack_is_named():
+    verdict = in_racks("aaaabbbb", lambda pair, _: 1 in pair and max(pair) >= 4)
+    assert verdict.bad_nodes.keys() == {1}
+
+
+def test_a_single_rack_needs_no_network():
+    assert in_racks("aaaa", lambda _, on_nvlink: not on_nvlink).outcome is Outcome.PASSED
 
 
 def test_working_nvlink_does_not_hide_an_outage_of_the_network():
     assert in_racks("aaaabbbbc", lambda _, on_nvlink: not on_nvlink).outcome is Outcome.OUTAGE
 
 
-def test_a_rack_without_nvlink_is_no_outage():
-    verdict = in_racks("aaaabbbb", lambda pair, _: max(pair) < 4)
-    assert (verdict.outcome, verdict.passed) == (Outcome.INCONCLUSIVE, {4, 5, 6, 7})
+@pytest.mark.parametrize("size", [3, 4, 7, 17, 18])
+def test_a_rack_without_nvlink_is_named(size):
+    verdict = in_racks("a" * size + "b" * 18, lambda pair, on: on and max(pair) < size)
+    assert verdict.bad_nodes.keys() == set(range(size))
+
+
+@pytest.mark.parametrize("size", [2, 3, 4, 5, 6])
+def test_trays_without_nvlink_do_not_take_their_rack_along(size):
+    for bad in map(set, combinations(range(size), size // 2)):
+        verdict = in_racks("a" * size + "bbbb", lambda pair, on, bad=bad: on and pair & bad)
+        assert verdict.bad_nodes.keys() <= bad
+
+
+def test_nvlink_that_works_in_no_rack_names_nobody():
+    assert not in_racks("aaaabbbb", lambda _, on_nvlink: on_nvlink).bad_nodes

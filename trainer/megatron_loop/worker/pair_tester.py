@@ -37,6 +37,7 @@ class PairTester:
             prefix=f"{order.generation}/pair test {order.at}",
             seconds=order.seconds,
             token=spec.token,
+            avoids_nvlink=order.avoids_nvlink,
         )
         self.child = Child(partial(_run, own), others)
 

@@ -82,11 +82,14 @@ class PairTests:
         # The time identifies the order.
         self._ordered_at = max(now, math.nextafter(self._ordered_at or now, math.inf))
         self._answers = {}
-        pairs = (
+        pairs = tuple(
             NodePair(self._workers_of(pair), self._agents[pair[0]].rendezvous)
             for pair in self._test.pairs
         )
-        return Send(RunPairTest(self.generation + 1, self._ordered_at, tuple(pairs), self._seconds))
+        order = RunPairTest(
+            self.generation + 1, self._ordered_at, pairs, self._seconds, self._test.avoids_nvlink
+        )
+        return Send(order)
 
     def _workers_of(self, pair: Pair) -> tuple[Member, ...]:
         return tuple(member for node in pair for member in self._workers[node])

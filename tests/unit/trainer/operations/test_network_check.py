@@ -27,7 +27,7 @@ def outcomes(monkeypatch):
             return network_check.check_network(allocation, port, print)
 
         def run_ranks(rounds, pair):
-            if pair[0] // per_rack == pair[1] // per_rack:
+            if pair[0] // per_rack == pair[1] // per_rack and not rounds._test.avoids_nvlink:
                 return Timing(0.001)
             return troubles.get(rounds._group.node, Timing(0.01))
 
@@ -62,6 +62,7 @@ def test_the_hosts_at_fault_are_named(outcomes, nodes, troubles, expected):
 @pytest.mark.parametrize(("trouble", "outcome"), [(BROKEN, "wrong"), (Timing(1.0), "slow")])
 def test_a_pass_over_nvlink_does_not_hide_a_bad_adapter(outcomes, trouble, outcome):
     assert outcomes(8, {1: trouble}, per_rack=4) == {"gpu1": outcome}
+    assert outcomes(8, {1: trouble}, per_rack=7) == {"gpu1": outcome}
 
 
 def test_an_outage_fails_and_points_to_the_switches(outcomes, capsys):
