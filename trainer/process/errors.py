@@ -7,6 +7,7 @@ import faulthandler
 import gc
 import json
 import os
+import sys
 import threading
 import time
 import traceback
@@ -15,7 +16,7 @@ from collections.abc import Iterator
 from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.linux.stacks import allow_stack_dumps
 from everstep.elastic.run_files.redaction import redacted
-from everstep.health.error_causes import OF_ALLOCATION, device_error
+from everstep.health.error_causes import OF_ALLOCATION, OF_PEER_MEMORY, device_error
 
 UNKNOWN_GROUP = "is not initialized in the world group map"
 """Part of a torch error that would hide the real one. When a collective raises, torch tries to log
@@ -40,6 +41,10 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
         error = device_error(error) or error
         if OF_ALLOCATION.search(repr(error)):
             error = MemoryError(f"out of memory; the largest tensors: {_largest()}. {error}")
+        elif device_error(error) and (of_neighbor := _peer_memory_error()):
+            error = of_neighbor
+            # The worker looks for it in the log.
+            print(f"\n{type(error).__name__}: {error}", file=sys.stderr, flush=True)
         # torch's own writer would load torch before a script has set its variables.
         extra = {"py_callstack": traceback.format_exc(), "timestamp": str(int(time.time()))}  # noqa: TID251
         message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
@@ -62,6 +67,18 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
     except Exception as error:
         record(error)
         raise
+
+
+def _peer_memory_error() -> RuntimeError | None:
+    """Return CUDA's error 226 if it has ruined the context. cuBLAS and cuDNN do not name it."""
+    cuda = sys.modules.get("torch.cuda")
+    try:
+        if cuda is not None and cuda.is_initialized():
+            cuda.current_stream().query()
+    except RuntimeError as error:
+        if OF_PEER_MEMORY.search(str(error)):
+            return error
+    return None
 
 
 def _is_own_thread(raised: threading.ExceptHookArgs) -> bool:

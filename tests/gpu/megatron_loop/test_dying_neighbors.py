@@ -1,6 +1,7 @@
 """A rank dies in an NVLS collective again and again, and takes its neighbor along each time."""
 
 import signal
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -35,6 +36,11 @@ def die_in_collectives(folder):
             signal.raise_signal(signal.SIGKILL)
         torch.distributed.all_reduce(ones)
         launched.touch()
+        if step == DEATHS[0]:
+            # cuBLAS may be the first to meet the error, and does not name it.
+            with suppress(RuntimeError):
+                ones.item()
+            raise RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED")
         ones.item()
 
     def exit_late(status, plain=supervisor.exit_like_child):

@@ -30,6 +30,7 @@ from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, ErrorKind, Response
 from everstep.elastic.protocol.bans import Ban, Source, Subject
+from everstep.health.error_causes import OF_PEER_MEMORY
 from everstep.health.events import DeviceId
 from everstep.health.formatting import counted, duration
 
@@ -40,6 +41,7 @@ MOST_RECOVERIES: Final = 64
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
 SIZE_ATTEMPTS, SAVE_ATTEMPTS = 2, 3
 LOAD_ATTEMPTS: Final = 3
+PEER_ACCESS_ATTEMPTS: Final = 3
 TRIAL_GAPS: Final = 4
 """The length of a trial without some nodes, as a multiple of the time between the failures."""
 FRESH_LOOK: Final = 4
@@ -77,6 +79,18 @@ class Case(History):
     def is_explained(self) -> bool:
         """Whether the pair test has found the cause of the latest error."""
         return self.may_be_network and (self.job.is_network_down or bool(self.job.bad_nodes))
+
+    @property
+    def is_bad_peer_access(self) -> bool:
+        """Whether the ranks connect each time, only to get CUDA's error 226 in the same step."""
+        last = self.in_same_step[-PEER_ACCESS_ATTEMPTS:]
+        count = sum(bool(OF_PEER_MEMORY.search(attempt.error.text)) for attempt in last)
+        return count == PEER_ACCESS_ATTEMPTS and not self.is_explained
+
+    @property
+    def awaits_end_of_outage(self) -> bool:
+        """Whether waiting may still cure the errors."""
+        return super().awaits_end_of_outage and not self.is_bad_peer_access
 
     def new_ban(self, subject: Subject, reason: str, devices: Sequence[DeviceId] = ()) -> Ban:
         """Return a ban that lasts longer the more often its subject has been banned."""
@@ -404,6 +418,9 @@ def _halt(case: Case) -> Decision | None:
     if case.job.bad_nodes:
         names = ", ".join(few(f"node{node}" for node in sorted(case.job.bad_nodes)))
         parts.append(f"the job cannot do without {names}, which failed the network test")
+    if case.is_bad_peer_access:
+        remedy = "look for a kernel with a wrong address on another GPU, or have NVLink checked"
+        return Decision(Response.HALT, "; ".join([*parts, remedy]))
     if case.outage_since is not None:
         tried = duration(round(case.now - case.outage_since))
         parts.append(f"the job has tried for {tried} (checkpoint.timeout_seconds)")

@@ -7,6 +7,7 @@ from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.protocol.messages import ConnectionLost, Failed
+from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.health.classify import ProcessExited, classify
 
 ILLEGAL = "AcceleratorError: CUDA error: an illegal memory access was encountered"
@@ -92,3 +93,32 @@ def test_uncorrectable_nvlink_error_still_quarantines_its_gpu():
     attempts, quarantined, *_ = blame(training(), error, 50, exits, 3)
     assert not attempts
     assert quarantined[0] == "node0/1"
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_error_226_in_one_step_is_waited_out_only_if_the_pair_test_fails(is_outage):
+    stage = training("off")
+    stage.broken_links = {0, 1, 2} if is_outage else set()
+    for _ in range(20):
+        reports(stage, stage.ranks[0])
+        stage.answer_and_retry()
+        if stage.plan.snapshots.saves_first:
+            break
+        stage.run()
+    assert stage.plan.snapshots.saves_first
+    pauses = [retry for retry in stage.entries("retry") if retry["seconds"]]
+    assert (len(pauses) > 1) == is_outage
+
+
+def test_only_the_networks_round_turns_off_nvlink_between_trays():
+    class Racks(MegatronStage):
+        def record(self, node, **fields):
+            super().record(node, fabric=f"rack{node // 4}", **fields)
+
+    stage = Racks(shape_of(replicas=8, batch=32))
+    stage.commit(4)
+    while not stage.entries("pair_test"):
+        reports(stage, stage.ranks[0])
+        stage.answer_and_retry()
+        stage.run()
+    assert [order.avoids_nvlink for order in stage.sent(RunPairTest)] == [True, False]
