@@ -38,6 +38,8 @@ from everstep.elastic.protocol.messages import (
     RecoveryPhase,
     SaveRequested,
     SnapshotWritten,
+    WarmedUp,
+    WarmSpares,
     WriteSnapshot,
 )
 from everstep.elastic.protocol.snapshots import SnapshotId
@@ -177,7 +179,7 @@ class _World:
         self._snapshots = {}
         self.fenced = set()
         self._bans = ()
-        self._warm = set()
+        self._warm = {}
         self._quiesce = None
         self._stage = _Allocation(self, shape)
 
@@ -223,6 +225,8 @@ class _World:
                     self.oracle.removes(self.removed)
                 case Send(Quiesce() as order):
                     self._quiesce = order
+                case Send(WarmSpares(_, members)):
+                    self._warm_at = dict.fromkeys(members, self.clock.now + self.job.start_seconds)
                 case Send(WriteSnapshot(snapshot, writers)):
                     for node in sorted(set(writers)):
                         stage.report(node, SnapshotWritten(node, snapshot, ""))
@@ -245,8 +249,8 @@ class _World:
             if order := self._quiesce:
                 self._quiesce = None
                 if not order.in_place:
-                    self._warm = set()
-                stage.processes = dict.fromkeys(self._warm, (Origin.KEPT,))
+                    self._warm = {}
+                stage.processes = self._warm
                 stage.hold({name: plan for name, (plan, _) in self._snapshots.items()})
                 stage.answer()
             else:
@@ -264,8 +268,9 @@ class _World:
         restore = plan.snapshots.restore
         self.newest = self._reported = self._snapshots[restore][1] if restore else self._saved
         self._snapshots = {k: v for k, v in self._snapshots.items() if k.step < plan.resume_step}
-        is_warm = plan.is_in_place and self._warm >= plan.members
-        self._warm |= plan.members
+        is_warm = plan.is_in_place and self._warm.keys() >= plan.members
+        self._warm |= dict.fromkeys(plan.members, (Origin.KEPT,))
+        self._warm_at = {}
         clock.now += self.job.start_seconds * (IN_PLACE if is_warm else 1)
         self._stage.report_all(
             PhaseDone(plan.generation, member, RecoveryPhase.RESUME, clock.now)
@@ -295,6 +300,7 @@ class _World:
                 if is_rerunning or not self._has_committed:
                     self._changed_at = clock.now
                 self._commit()
+                self._finish_warm_ups()
                 self._stage.handle(Tick())
                 self._obey()
                 tick_at = self._next_tick()
@@ -313,7 +319,14 @@ class _World:
         now = self.clock.now
         calm = now - self._changed_at
         ends = (ban.until for ban in self._bans if ban.until and ban.until > now)
-        return min([now + calm * (3 if calm < 60 else 30), *ends])
+        may_grow = len(self.ranks.plan.members) < self.job.layout.workers and calm < HOUR / 6
+        return min([now + calm * (2 if may_grow else 30), *ends, *self._warm_at.values()])
+
+    def _finish_warm_ups(self):
+        if self._warm_at and self.clock.now >= max(self._warm_at.values()):
+            members, self._warm_at = self._warm_at, {}
+            self._warm = dict.fromkeys(members, (Origin.WARM_SPARE,)) | self._warm
+            self._stage.report_all(WarmedUp(self.ranks.plan.generation, it) for it in members)
 
     def snapshot(self, state):
         plan = self.ranks.plan
@@ -327,9 +340,10 @@ class _World:
             return
         self._reported = self.newest
         plan, now, step = self.ranks.plan, self.clock.now, self.newest.step - 1
-        began = now - self.ranks.step_seconds
+        seconds = self.ranks.step_seconds
+        times = {"started_at": now - seconds, "compute_seconds": seconds}
         self._stage.report_all(
-            step_done(plan.generation, member, step, now, replica=place.replica, started_at=began)
+            step_done(plan.generation, member, step, now, replica=place.replica, **times)
             for place, member in (plan.placement[:1] if self._has_committed else plan.placement)
         )
         if not self._has_committed:
