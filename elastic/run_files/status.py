@@ -22,12 +22,12 @@ from everstep.elastic.protocol.journal.recovery import (
     RanksKeptEntry,
 )
 from everstep.elastic.protocol.journal.training import AnomalyEntry, RollbackEntry
-from everstep.elastic.run_files.full_speed import Slowdown
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.job_stats import ENDED, Condition, JobStats
 from everstep.elastic.run_files.progress import Progress
+from everstep.elastic.run_files.speed_record import Slowdown
 from everstep.elastic.run_files.summary import summarize_failures
-from everstep.elastic.run_files.time_breakdown import FULL, goodput
+from everstep.elastic.run_files.time_breakdown import goodput
 
 SILENT_SECONDS, SILENT_STEPS = 60.0, 10
 """A job counts as silent once it has finished no step for both this many seconds and this many
@@ -180,7 +180,7 @@ class JobStatus(msgspec.Struct, frozen=True):
     reset_state: str | None = None
     """What a resume has reset of the state in the script's own files, if anything."""
     slowdown: Slowdown | None = None
-    """The step times, if the job is well below its full speed with all GPUs, or ended that way."""
+    """The step times, if the job is much slower than before on as many GPUs, or ended that way."""
     injected_suspects: tuple[str, ...] = ()
     """The slow, degraded or quarantined GPUs in which an injected fault has fired."""
     watch_until: float | None = None
@@ -260,7 +260,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         guests=tuple(plan.guests or ()) if plan is not None else (),
         why_no_guests=stats.why_no_guests,
         reset_state=stats.reset_state,
-        slowdown=stats.time_breakdown.slowdown if plan and plan.throughput >= FULL else None,
+        slowdown=stats.time_breakdown.slowdown,
         why_no_snapshots=stats.why_no_snapshots,
         replicas=stats.replicas,
         wanted_replicas=stats.asked.wanted if stats.asked else None,
@@ -335,7 +335,9 @@ def _condition(stats: JobStats, now: float) -> tuple[Condition, float, str]:
         return Condition(slow.activity), slow.began_at, slow.reason
     # Jobs of earlier versions report steps only with their snapshots.
     steps = SILENT_STEPS * (1 if stats.trained else stats.snapshot_interval)
-    limit = max(SILENT_SECONDS, steps * stats.time_breakdown.usual_seconds)
+    slowdown = stats.time_breakdown.slowdown
+    seconds = slowdown.step_seconds if slowdown else stats.time_breakdown.usual_seconds
+    limit = max(SILENT_SECONDS, steps * seconds)
     if stats.condition in (Condition.STARTING, Condition.RECOVERING) or not stats.sees_steps:
         limit = max(limit, LONGEST_RECOVERY)
     if now - max(stats.last_at, stats.waits_until) <= limit:
