@@ -486,9 +486,7 @@ class _Life:
     def _handle(self, event: Event) -> None:
         if isinstance(event, events.WorkerWrote):
             self._snapshots.notice_period.record(event.message)
-        effects = self.machine.handle(event)
-        self._debug_log.decision(event, effects)
-        for effect in effects:
+        for effect in self._debug_log.decide(self.machine.handle, event):
             self._perform(effect)
         if (
             self._has_new_faults

@@ -256,9 +256,7 @@ class Term:
         if isinstance(event, Tick):
             self._note_wall_clock(now)
             event = Tick(self._lag())
-        effects = self._controller.handle(event, now)
-        self._debug_log.decision(event, effects)
-        return effects
+        return self._debug_log.decide(self._controller.handle, event, now)
 
     def _lag(self) -> float:
         """Return the seconds since the last tick in which no answer could reach the controller."""

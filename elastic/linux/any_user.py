@@ -20,9 +20,11 @@ CACHES: Final = {
 def user_name() -> str:
     """Return the name of whoever runs this process, also through sudo. Nothing verifies it."""
     try:
-        return os.environ.get("SUDO_USER") or getpass.getuser()
+        name = getpass.getuser()
     except (KeyError, OSError):
-        return f"uid{os.getuid()}"
+        name = f"uid{os.getuid()}"
+    caller = os.environ.get("SUDO_USER")
+    return f"{name} (sudo by {caller})" if caller else name
 
 
 def provide_user_and_home() -> None:

@@ -12,15 +12,16 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from everstep.elastic.linux.spool import NAME_PREFIX, open_spool
 from everstep.elastic.run_files.debug_text import decision_text
 
+Effect = TypeVar("Effect")
 VARIABLE: Final = "EVERSTEP_LOG"
 MAX_BYTES: Final = 32 << 20
 """The size at which a log is rotated. One older file is kept."""
@@ -85,10 +86,20 @@ class DebugLog:
         """Log when a `with` block begins and ends, so that one which sticks stands out."""
         return _UNTIMED if self._handler is None else self._timed(message % args)
 
-    def decision(self, event: object, effects: Sequence[object]) -> None:
-        """Log a state machine's event with its effects."""
-        if self._handler is not None and (text := decision_text(event, effects)):
+    def decide(
+        self, handle: Callable[..., list[Effect]], event: object, *args: object
+    ) -> list[Effect]:
+        """Pass an event to a state machine's `handle`, and log it with its effects or error."""
+        if self._handler is None:
+            return handle(event, *args)
+        try:
+            effects = handle(event, *args)
+        except Exception as error:
+            self.debug("%s", decision_text(event, [error]))
+            raise
+        if text := decision_text(event, effects):
             self.debug("%s", text)
+        return effects
 
     @contextmanager
     def _timed(self, what: str) -> Iterator[None]:

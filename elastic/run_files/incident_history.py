@@ -396,7 +396,7 @@ def _merge(case: _Case, new: _Case) -> None:
     old.others |= {it.device: it.host for it in (old, found) if it.device} | found.others
     is_elsewhere = found.device not in (None, old.device)
     # An injected fault explains its GPU's symptoms, but no real error of the hardware.
-    if new.weight > case.weight and (is_elsewhere or new.weight >= _Weight.HARDWARE):
+    if new.weight > case.weight and found.failed_at is not None:
         old.fault = found.fault
     elif not is_elsewhere and case.weight < _Weight.HARDWARE:
         old.fault = old.fault or found.fault

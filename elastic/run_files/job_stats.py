@@ -86,6 +86,7 @@ from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.step_seconds import StepSeconds
 from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
+from everstep.health.events import FaultKind
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
 """The journal entries that describe failures and their recoveries."""
@@ -520,6 +521,10 @@ class JobStats:
         match entry:
             case FaultInjectedEntry(member=str(member)):
                 self.injected[member.partition("#")[0]] = entry.fault
+            case FailureEntry(fault=None, device=str(device)) if entry.kind != FaultKind.STRAGGLER:
+                self.injected.pop(device, None)
+            case StragglerEntry() if entry.slowness <= 1.0:
+                self.injected.pop(entry.device, None)
             case FaultHealedEntry() | FailureEntry(member=str()):
                 self.injected = {gpu: it for gpu, it in self.injected.items() if it != entry.fault}
 

@@ -269,7 +269,10 @@ class Restarts:
         assert self._run is not None
         if not (order.in_place and self._run.listens) or self._member in order.replaced:
             # The controller aborts everything if it cannot tell who holds up the job.
-            return self._kill(now, may_hang=order.abort_all or self.stage is Stage.LEAVING)
+            may_hang = order.abort_all or self.stage is Stage.LEAVING
+            # In a start in place, another worker's deadline may just have come first.
+            has_start_failed = not order.in_place and self._late_at < math.inf
+            return self._kill(now, may_hang=may_hang or has_start_failed)
         if self.stage is not Stage.LEAVING:
             self._enter(Stage.LEAVING, now, self._leave_seconds)
         return []

@@ -129,8 +129,8 @@ class Upgrade:
         if has_new_image:
             typer.echo(f"Job {name} saves a checkpoint, and restarts with the image {self.image}.")
             reason = f"the image changes to {self.image}"
-            request = StopRequested(reason, save=True, by_user=True, user=user_name())
-            await request_stop(store, name, request)
+            saving = StopRequested(reason, save=True, by_user=True, user=user_name())
+            await request_stop(store, name, saving)
             stop = await wait_until_over(store, name)
             await self._restart(store)
             if stop.outcome not in ("saved", "completed"):

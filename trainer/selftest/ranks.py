@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 from everstep.elastic.agent.spawn import Child, ForkServer
+from everstep.elastic.linux.stacks import allow_stack_dumps, dump_stacks
+from everstep.elastic.run_files.output import open_log
 from everstep.trainer.selftest.commands import RunError, log_tail, progress
 from everstep.trainer.selftest.rendezvous import serve
 
@@ -67,7 +69,7 @@ def run_forked(
         children: list[Child] = []
         try:
             for rank, log in enumerate(files):
-                children.append(server.start(main, log, rank, size, address, *arguments))
+                children.append(server.start(_run_rank, log, main, rank, size, address, *arguments))
             return _results(children, files, limit_seconds)
         finally:
             for child in children:
@@ -98,6 +100,11 @@ def _started(server: ForkServer, main: RankMain, log: Path, *arguments: Any) -> 
         _end(child)
 
 
+def _run_rank(connection: Connection, main: RankMain, *arguments: Any) -> None:
+    allow_stack_dumps()
+    main(connection, *arguments)
+
+
 def _end(child: Child) -> None:
     child.kill()
     child.join()
@@ -112,6 +119,9 @@ def _results(children: list[Child], logs: list[Path], limit_seconds: float) -> l
         left = None if math.isinf(deadline) else max(0.0, deadline - time.monotonic())
         ready = wait(list(waiting), left)
         if not ready:
+            for rank in waiting.values():
+                with os.fdopen(open_log(logs[rank]), "ab") as log:
+                    dump_stacks(children[rank].pid, "a rank that is late", log.fileno())
             raise RunError(f"The ranks did not finish within {limit_seconds:g} s.")
         for connection in ready:
             assert isinstance(connection, Connection)

@@ -146,7 +146,8 @@ def test_faults_that_struck_while_nobody_led_are_written_once(tmp_path: Path) ->
 
 
 def test_journal_names_the_user_of_each_request_once_despite_a_new_leader(tmp_path, monkeypatch):
-    monkeypatch.setenv("SUDO_USER", "zoë")
+    monkeypatch.setenv("LOGNAME", "zoë")
+    monkeypatch.delenv("SUDO_USER", raising=False)
     injection.hand_in(
         tmp_path, fault_of(1, {"kind": "sigkill", "target": {"node": 0}, "at_step": 3})
     )

@@ -13,7 +13,7 @@ between its attempts to connect, and would wake up in a communicator that the ab
 
 from __future__ import annotations
 
-import os
+import faulthandler
 import threading
 from collections.abc import Callable
 from concurrent.futures import wait
@@ -24,10 +24,10 @@ from typing import Final, NoReturn
 import torch
 import torch.distributed as dist
 
-from everstep.elastic.linux.stacks import dump_stacks
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.rendezvous.client import RendezvousStore
 from everstep.elastic.run_files.debug_log import debug_log
+from everstep.elastic.run_files.output import STDERR
 from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.errors import CannotStay, describe
 from everstep.trainer.megatron_loop.base.interruption import in_background
@@ -142,7 +142,8 @@ class Teardown:
         # A GPU that stays busy may be hung, which only the worker's deadline can tell.
         wait([idle])
         if not gate.wait_for_launches(CONNECT_SECONDS):
-            dump_stacks(os.getpid(), "a rank whose launch does not return")
+            # Unlike a dump by signal, this holds the GIL, and cannot crash before the report.
+            faulthandler.dump_traceback(STDERR)
             self._give_up(STUCK_CONNECTING)
 
     def _end_graphs(self) -> None:

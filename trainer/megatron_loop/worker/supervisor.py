@@ -356,9 +356,7 @@ class Supervisor:
             self._send(*reports)
 
     def _handle(self, event: restarts.Event, now: float) -> list[restarts.Effect]:
-        effects = self._restarts.handle(event, now)
-        debug_log.decision(event, effects)
-        return effects
+        return debug_log.decide(self._restarts.handle, event, now)
 
     def _start_rank(self, start: restarts.StartRank) -> None:
         assert start.plan.snapshots is not None

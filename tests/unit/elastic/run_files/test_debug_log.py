@@ -78,12 +78,14 @@ def test_only_the_types_of_errors_and_no_strings_of_events_are_logged(tmp_path):
     update = UpdateRequested("hunter2", ("--any-flag", "hunter2"))
     others = [b"hunter2", {"hunter2": "hunter2"}, KeyError("hunter2"), tmp_path / "hunter2"]
     with pytest.raises(KeyError), log.timed("a block"):
-        raise KeyError("hunter2")
-    log.decision(WorkerWrote(MEMBER, ScriptRaised(8, MEMBER, 5, "hunter2", "hunter2")), [update])
-    log.decision(update, others)
+        log.decide(lambda _: {}["hunter2"], Tick())
+    log.decide(
+        lambda _: [update], WorkerWrote(MEMBER, ScriptRaised(8, MEMBER, 5, "hunter2", "hunter2"))
+    )
+    log.decide(lambda _: others, update)
 
     text = written(tmp_path)
-    assert "hunter2" not in text
+    assert "hunter2" not in text and "Tick -> [KeyError]" in text
     assert "KeyError after" in text and "ScriptRaised(generation=8, member=node3/2#1" in text
 
 

@@ -96,6 +96,38 @@ def test_incident_names_the_rank_that_took_its_neighbor_along(same_as):
         assert "earlier" not in rows
 
 
+@pytest.mark.parametrize("kind", ["process_exit", "xid", "node_lost", "sdc"])
+def test_an_injected_fault_is_named_and_needs_healing_instead_of_a_repair(kind):
+    entries = *BEGUN, failure(100, "node1/0", kind, fault=7), *recovered(102, 2, "DROP_REPLICA", 1)
+    rows = shown(*entries)
+    assert "injected fault 7" in rows["incident"] and "injected fault 7" in rows["lost GPU"]
+    assert rows["action"] == (
+        "Needed soon. An injected fault has taken GPU node1/0 on host dgx1. End it with "
+        "`everstep inject RUN_DIR heal`. Leave the job running."
+    )
+    healed = replace(READY[1], at=130.0, ready=["node1/0#2"]), *recovered(131, 3)
+    assert shown(*entries, *healed)["action"] == "None needed. The job has recovered by itself."
+    assert shown(*entries, event("finish", 130, outcome="completed"))["action"] == "None needed."
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_injected_fault_does_not_hide_a_real_one(order):
+    failures = [failure(100, "node0/1", fault=7), XID][::order]
+    rows = shown(*BEGUN, *failures, *recovered(102, 2, "DROP_REPLICA", 1))
+    assert "injected" not in rows["incident"]
+    assert "Reset or replace GPU node1/0" in rows["action"]
+
+
+def test_a_degraded_gpu_with_an_injected_fault_is_to_be_healed_first():
+    fired = event("fault_injected", 19, fault=7, member="node1/0#1")
+    entries = *BEGUN, fired, replace(READY[1], at=20.0, degraded=["node1/0"])
+    assert shown(*BEGUN, fired)["action"] == "None needed."
+    assert "injected into GPU node1/0" in shown(*entries)["action"]
+    assert "inject" not in shown(*entries, event("fault_healed", 30, fault=7))["action"]
+    real = failure(30, "node1/0", "thermal", member=None, placed=False)
+    assert "inject" not in shown(*entries, real)["action"]
+
+
 def test_a_gpu_that_takes_its_node_is_the_only_one_to_inspect():
     entries = [failure(100, f"node1/{n}", "xid", "XID 79", first_gpu="node1/1") for n in (0, 1)]
     entries = [replace(entry, device="node1", gpu="GPU-1") for entry in entries]

@@ -228,6 +228,12 @@ def test_rank_that_is_killed_for_a_hang_of_the_job_dumps_its_stacks(worker):
     assert worker.handle(stop(in_place=False, abort_all=True), 1) == [KillRank(may_hang=True)]
 
 
+def test_all_ranks_of_a_failed_start_in_place_dump_their_stacks():
+    worker = Restarts(ME, HealthConfig(), may_stay=True)
+    worker.handle(plan(2), 0)
+    assert worker.handle(stop(3, in_place=False), 1) == [KillRank(may_hang=True)]
+
+
 def test_sigterm_kills_a_rank_without_a_handler_at_once(worker):
     assert worker.handle(stop(in_place=False, after_sigterm=True), 1) == [KillRank()]
 
