@@ -490,7 +490,7 @@ class MegatronJob(Job):
         """Return the planner's input, without what is banned or must stay out of a rerun."""
         situation = self._results.restricting(super().situation(now))
         situation = dataclasses.replace(situation, rollback=self._states.why_back)
-        return self._restrictions.applied_to(situation, self._results.bans)
+        return self._restrictions.applied_to(situation, self._results.bans_in(situation))
 
     def _findings(self) -> list[Ban]:
         """Return the bans that follow from the checks of recoveries and from a lack of memory."""

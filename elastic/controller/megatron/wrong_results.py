@@ -20,6 +20,7 @@ from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.flaky_gpus import ON_TRIAL, FlakyGpus, groups_of
 from everstep.elastic.controller.megatron.policy.evidence import MOST_SUSPECTS
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
+from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus, can_spare
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
@@ -250,11 +251,16 @@ class WrongResults:
         rerun = self._job.pending_reruns.open or self._rerun
         return rerun is not None and rerun.tests_gpus
 
-    @property
-    def bans(self) -> tuple[Ban, ...]:
-        """The job's bans, except that GPUs on trial may stand in for the suspects of a rerun."""
+    def bans_in(self, situation: Situation) -> tuple[Ban, ...]:
+        """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""
         bans = self._policy.record.bans
-        return tuple(ban for ban in bans if not (self._tests_gpus and ban.remedy == ON_TRIAL))
+        rerun = self._job.pending_reruns.open or self._rerun
+        trials = [ban for ban in bans if ban.remedy == ON_TRIAL]
+        if not (trials and rerun and rerun.tests_gpus):
+            return bans
+        if can_spare(self._job, situation, banned_gpus(trials) | rerun.sitting_out):
+            return bans
+        return tuple(ban for ban in bans if ban not in trials)
 
     def restricting(self, situation: Situation) -> Situation:
         """Keep guests and the suspected GPUs out of a rerun."""

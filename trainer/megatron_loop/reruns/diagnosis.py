@@ -309,6 +309,13 @@ _IF_WRONG: Final = (
         _Case.untested,
     ),
     _Row(
+        lambda case: case.rerun.has_moved and case.is_far_worse and case.sources(),
+        Diagnosis.UNDECIDED,
+        Remedy.REDO,
+        "it was far worse on other GPUs, so these are left out next",
+        _Case.sources,
+    ),
+    _Row(
         lambda case: case.differs,
         Diagnosis.UNDECIDED,
         Remedy.REDO,

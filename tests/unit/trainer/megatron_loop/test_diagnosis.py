@@ -116,6 +116,7 @@ def test_gpus_are_removed_only_if_others_get_a_clearly_normal_result(reading, ex
         (Finding.REPEATED, AFTER_TRANSIENT, ("undecided", "redo", B)),
         (Finding.REPEATED, MOVED, ("correct", "halt", ())),
         (Finding.REPEATED, replace(MOVED, untested=(B[0].device,)), ("undecided", "redo", B)),
+        (Finding.REPEATED, replace(MOVED, kind=AnomalyKind.SPIKE), ("undecided", "redo", B)),
         (Finding.REPEATED, STAYED, ("undecided", "halt", B)),
     ],
 )
