@@ -17,7 +17,8 @@ from typing import NamedTuple
 from unittest.mock import patch
 
 import numpy as np
-from builders import step_done
+from builders import STEP_METRICS, step_done
+from msgspec.structs import replace
 from sdc_numbers import Numbers, quiet_result
 from sdc_scenarios import SCRIPTS, WARM_UP
 
@@ -27,11 +28,12 @@ from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.adapter import hooks
 from everstep.trainer.megatron_loop.adapter.reruns.machine import Checked, Finding
 from everstep.trainer.megatron_loop.base.assignment import Assignment
+from everstep.trainer.megatron_loop.metrics.step_reports import StepReports
 from everstep.trainer.megatron_loop.reruns import evidence, reruns
 from everstep.trainer.megatron_loop.reruns.culprits import Culprits, Sender, Sign
 from everstep.trainer.numerics.backoff import Rise
 from everstep.trainer.numerics.culprit import FirstWrong
-from everstep.trainer.numerics.loss_curve import LossCurve, Point
+from everstep.trainer.numerics.loss_curve import LossCurve
 from everstep.trainer.numerics.rank_result import RankResult
 
 SETTLING_STEPS = 16
@@ -112,6 +114,7 @@ class Ranks:
         self._uncommitted = []
         self.votes = self
         self.step_began = 0.0
+        self._reports = _Reports(assignment, world)
         self._reruns = reruns.Reruns(assignment, world, self, self, lambda _: [])
 
     def train(self, most):
@@ -177,19 +180,18 @@ class Ranks:
         if SCRIPTS[self._job.script].megatron_reruns:
             self._check_as_megatron(step)
         curve = _copy_of(self.state.curve)
-        point = Point(step, self.run.loss, self.run.grad_norm)
-        is_finite = math.isfinite(point.loss + point.grad_norm)
-        self._reading = reading = curve.add(*point) if is_finite else curve.not_finite(point)
-        rerun = self.plan.pending_rerun
-        rerun_seconds = clock.now - rerun.since if rerun and rerun.step == step else 0.0
-        curve.backoff = curve.backoff.after(reading.rise, self.step_seconds, rerun_seconds)
+        done = step_done(
+            *(self.plan.generation, self.plan.placement[0].member, step, clock.now),
+            step_metrics=replace(STEP_METRICS, loss=self.run.loss, grad_norm=self.run.grad_norm),
+            compute_seconds=self.step_seconds,
+        )
+        self._reading = reading = self._reports.add_to(curve, done)
         self._reruns.step_logged(step)
         if found := self._reruns.objection_to(reading, can_repeat=True):
             # The ranks learn a step's loss only during the next one.
             clock.now += self.step_seconds
             self._reruns.carry_out(found, reading)
         self._world.oracle.trains_on(step, self.run)
-        done = step_done(self.plan.generation, self.plan.placement[0].member, step, clock.now)
         self._uncommitted.append((done, reading))
         quiet_steps = 0 if step in self._job.spikes else self.state.quiet_steps + 1
         self.state = State(step + 1, self.plan.generation, curve, quiet_steps)
@@ -247,6 +249,15 @@ class Ranks:
 
     def await_end(self):
         raise Abandoned
+
+
+class _Reports(StepReports):
+    def add_to(self, curve, done):
+        """Update a curve and its backoff as the last rank does, and return the step's reading."""
+        self._has_loss = True
+        self._curve = curve
+        self._judged(done, has_loss=True, is_skipped=False)
+        return self._unsent.pop(done.step)
 
 
 class _Local:
