@@ -8,21 +8,23 @@ raises that bar, and their time is made up for as well.
 
 from __future__ import annotations
 
+import math
 from typing import Final, NamedTuple
 
 LARGE_RISE: Final = 5.0
 """The factor over the recent level from which every job reruns a step."""
 CLEAR_RISE: Final = 2.0
 """The factor from which a rerun has not made a large rise go away."""
-NOT_FINITE_RISE: Final = 1e300
-"""The rise of a NaN or an infinity, as a number that JSON can hold."""
 TRAINING_PER_RERUN: Final = 1000.0
 """The seconds of training that make up for a second of a fruitless rerun. That is 0.1 %, which
 leaves as much again for the backoff during which a run ends."""
 
 
 class Rise(NamedTuple):
-    """A step's loss and gradient norm as multiples of their recent levels, or 0 without a level."""
+    """A step's loss and gradient norm as multiples of their recent levels, or 0 without a level.
+
+    That of a NaN is infinite.
+    """
 
     loss: float = 0.0
     grad_norm: float = 0.0
@@ -34,18 +36,36 @@ class Backoff(NamedTuple):
     seconds: float = 0.0
     loss: float = 1.0
     grad_norm: float = 1.0
+    covers_not_finite: bool = False
+    """Whether the job has trained on a NaN or an infinity, which says nothing about other rises."""
 
     def wants_rerun(self, rise: Rise) -> bool:
         """Return whether a step with this rise is rerun, even if no policy asks for that."""
-        return rise.loss >= LARGE_RISE * self.loss or rise.grad_norm >= LARGE_RISE * self.grad_norm
+        if math.inf in rise and not self.covers_not_finite:
+            return True
+        loss, grad_norm = _finite_part(rise)
+        return loss >= LARGE_RISE * self.loss or grad_norm >= LARGE_RISE * self.grad_norm
 
-    def after(self, rise: Rise, step_seconds: float, rerun_seconds: float = 0.0) -> Backoff:
-        """Return the backoff once a step is trained on, after reruns that took `rerun_seconds`."""
+    def after(
+        self, rise: Rise, step_seconds: float, rerun_seconds: float = 0.0, *, is_proof: bool = True
+    ) -> Backoff:
+        """Return the backoff once a step is trained on, after reruns that took `rerun_seconds`.
+
+        `is_proof` says that a normal result of theirs shows a fault, and not just other rounding.
+        """
+        if not is_proof and max(rise) < CLEAR_RISE:
+            rise = Rise(LARGE_RISE, LARGE_RISE)
         if rerun_seconds > 0 and max(rise) >= CLEAR_RISE:
+            loss, grad_norm = _finite_part(rise)
             return Backoff(
                 self.seconds + TRAINING_PER_RERUN * rerun_seconds,
-                max(self.loss, rise.loss),
-                max(self.grad_norm, rise.grad_norm),
+                max(self.loss, loss),
+                max(self.grad_norm, grad_norm),
+                self.covers_not_finite or math.inf in rise,
             )
         left = self.seconds - step_seconds
         return self._replace(seconds=left) if left > 0 else Backoff()
+
+
+def _finite_part(rise: Rise) -> Rise:
+    return Rise(*(factor if math.isfinite(factor) else 0.0 for factor in rise))

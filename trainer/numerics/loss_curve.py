@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.config.numerics import SpikeConfig
 from everstep.elastic.protocol.anomalies import AnomalyKind
-from everstep.trainer.numerics.backoff import LARGE_RISE, NOT_FINITE_RISE, Backoff, Rise
+from everstep.trainer.numerics.backoff import LARGE_RISE, Backoff, Rise
 from everstep.trainer.numerics.spike import FIRST_VALUES, Bounds, SpikeDetector
 
 LONGEST_SPIKE: Final = 2000
@@ -110,8 +110,8 @@ class LossCurve:
         first = self._first if in_a_row else point.step
         finite = self.add(*point).rise
         rise = Rise(
-            finite.loss if math.isfinite(point.loss) else NOT_FINITE_RISE,
-            finite.grad_norm if math.isfinite(point.grad_norm) else NOT_FINITE_RISE,
+            finite.loss if math.isfinite(point.loss) else math.inf,
+            finite.grad_norm if math.isfinite(point.grad_norm) else math.inf,
         )
         wants_rerun = point.ruins_weights or self.backoff.wants_rerun(rise)
         return Reading(point, kind, None, in_a_row + 1, first, rise=rise, wants_rerun=wants_rerun)

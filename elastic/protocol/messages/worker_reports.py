@@ -144,7 +144,7 @@ class StepMetrics(msgspec.Struct, frozen=True, array_like=True):
     """On Megatron's loop, the first step of a spike from which the loss has not yet recovered."""
     gpu_type: str | None = None
     """On Megatron's loop, the name of the last rank's GPU, such as NVIDIA H200."""
-    rerun_backoff: tuple[float, float, float] | None = None
+    rerun_backoff: tuple[float, float, float, bool] | None = None
     """On Megatron's loop, a `trainer.numerics.backoff.Backoff` that lasts beyond this step."""
 
     @property

@@ -9,10 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from everstep.elastic.checkpoint.megatron_tracker import iterations
+from tests.gpu.megatron_loop import test_loss_spikes as spikes
 from tests.gpu.megatron_loop import test_rollback_requests as rollbacks
 from tests.gpu.megatron_loop.jobs import TINY, check_in_place, check_same_bits, kill, run_job
 from tests.gpu.megatron_loop.test_benchmarks_of_the_loop import run
 from tests.gpu.megatron_loop.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
+from tests.gpu.megatron_loop.test_reruns_from_memory import SAVES, anomalies
 from tests.gpu.megatron_loop.test_saves_on_mounts import cut_off_in_a_save
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
@@ -241,3 +244,22 @@ def test_gpu_check_saves_asynchronously_after_the_loss_of_a_gpu(tmp_path):
     run("everstep", "gpu-check", "--cpu", "--only", "asynchronous", "--output", output)
     verdicts = {row["verdict"] for row in json.loads(output.read_text())["rows"]}
     assert verdicts == {"holds", "measured"}
+
+
+@pytest.mark.chaos
+def test_a_rerun_keeps_an_asynchronous_save_and_its_backoff_survives_a_requeue(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setenv("SPIKES", "12:1e3 16:1e3")
+    saves = "--load saved --async-save --use-persistent-ckpt-worker --async-ckpt-use-cpu-shm"
+    saves += " --save-interval 10"
+    flags = *spikes.FLAGS, SAVES, saves, "--num-layers 1 --train-iters 18 --exit-interval 14"
+    for code in (18, 0):
+        job = run_job(
+            tmp_path, *flags, gpus=1, script=spikes.SPIKY, settings=spikes.AFTER_TEN_STEPS
+        )
+        assert job.run.exit_code == code, job.run.output
+
+    assert {step for step, _, action, _ in anomalies(job) if action == "redo"} == {11}
+    assert anomalies(job)[-1][:3] == (15, "undecided", "continue")
+    assert sorted(iterations(tmp_path / "saved")) == [10, 14, 18]

@@ -68,7 +68,8 @@ def test_a_step_with_a_transient_nan_is_repeated(stock, tmp_path):
     given = "checkpoint.load=None"
     job = run_mimo(tmp_path, given, faults=[kill(2, "forward", kind="nan_loss")])
     check_same_bits(job, stock(given, ranks=2, **STOCK_MIMO))
-    assert "found NaN" in job.run.output and job.entries("plan")[-1]["state_source"] == "peers"
+    assert job.entries("anomaly")[-1]["diagnosis"] == "transient", job.run.output
+    assert job.entries("plan")[-1]["state_source"] == "peers"
 
 
 @pytest.mark.chaos

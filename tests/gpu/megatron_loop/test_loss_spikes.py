@@ -59,22 +59,6 @@ def test_by_default_a_spike_of_the_data_is_rerun_once_and_ends_on_torchruns_bits
 
 
 @pytest.mark.chaos
-def test_a_rerun_keeps_an_asynchronous_save_and_its_backoff_survives_a_requeue(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setenv("SPIKES", "12:1e3 16:1e3")
-    saves = "--load saved --async-save --use-persistent-ckpt-worker --save-interval 10"
-    flags = *FLAGS, SAVES, saves, "--num-layers 1 --train-iters 18 --exit-interval 14"
-    for code in (18, 0):
-        job = run_job(tmp_path, *flags, gpus=1, script=SPIKY, settings=AFTER_TEN_STEPS)
-        assert job.run.exit_code == code, job.run.output
-
-    assert {step for step, _, action, _ in anomalies(job) if action == "redo"} == {11}
-    assert anomalies(job)[-1][:3] == (15, "undecided", "continue")
-    assert sorted(iterations(tmp_path / "saved")) == [10, 14, 18]
-
-
-@pytest.mark.chaos
 def test_a_spike_shortly_before_the_time_limit_is_only_reported(tmp_path, monkeypatch):
     monkeypatch.setenv("SPIKES", "12:1e3")
     flags = *FLAGS, SAVES, "--num-layers 1 --exit-duration-in-mins 60"
@@ -90,7 +74,7 @@ def leave_no_time():
     """A patch: a rerun would take longer than the job may run."""
     from everstep.trainer.megatron_loop.reruns import vetoes
 
-    vetoes.MOST_STARTS = 10**6
+    vetoes.USUAL_STARTS = 10**6
 
 
 @pytest.mark.chaos

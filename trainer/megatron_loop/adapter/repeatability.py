@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import random
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from everstep.trainer.megatron_loop.adapter import hooks, library
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
@@ -90,6 +93,7 @@ class TrainingData:
 
     def __init__(self) -> None:
         self._dataset: Any = None
+        self._collate: Any = default_collate
 
     def find(self) -> None:
         """Watch the loaders that are built from now on."""
@@ -98,6 +102,7 @@ class TrainingData:
             call()
             if self._dataset is None:
                 self._dataset = call.arguments.get("dataset")
+                self._collate = call.arguments["self"].collate_fn
 
         hooks.replace(DataLoader, "__init__", wrap(DataLoader.__init__, build))
 
@@ -121,15 +126,23 @@ class TrainingData:
         """
         dataset = self._dataset
         # An IterableDataset has no position other than its loader's state.
-        if dataset is None or isinstance(dataset, IterableDataset) or _is_stock(dataset):
+        if dataset is None or isinstance(dataset, IterableDataset):
             return ""
+
+        def are_pairs_equal(samples: list[Any]) -> bool:
+            batches = [_contents(self._collate([sample])) for sample in samples]
+            return batches[::2] == batches[1::2]
+
         try:
+            if _is_stock(dataset) and self._collate is default_collate:
+                return ""
             loader = DataLoader(
                 dataset,
-                batch_size=2,
+                batch_size=2 * SAMPLES_READ_TWICE,
                 sampler=sorted(2 * [*range(min(SAMPLES_READ_TWICE, len(dataset)))]),
                 num_workers=1,
-                collate_fn=lambda pair: _contents(pair[0]) == _contents(pair[1]),
+                collate_fn=are_pairs_equal,
+                worker_init_fn=_reopen_files,
                 timeout=READ_SECONDS,
                 multiprocessing_context="fork",
                 generator=torch.Generator(),
@@ -137,6 +150,17 @@ class TrainingData:
             return "" if all(list(loader)) else _CHANGES_SAMPLES
         except Exception as error:
             return f"the samples could not be read again to compare them ({type(error).__name__})"
+
+
+def _reopen_files(_: int) -> None:
+    """Stop sharing the offsets of input files with the parent, whose buffers rely on them."""
+    for link in list(Path("/proc/self/fd").iterdir()):
+        number = int(link.name)
+        with suppress(OSError):
+            if link.is_file() and fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+                with link.open("rb", buffering=0) as own:
+                    own.seek(os.lseek(number, 0, os.SEEK_CUR))
+                    os.dup2(own.fileno(), number)
 
 
 def _is_stock(dataset: Any) -> bool:

@@ -12,6 +12,7 @@ and the ranks abandon both steps. Only a save or an evaluation waits for the los
 from __future__ import annotations
 
 import atexit
+import math
 import sys
 import time
 from collections.abc import Iterator
@@ -34,6 +35,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.run_files.script_output import TRAINS, mark_of
+from everstep.elastic.snapshots.pace import LONGEST_INTERVAL
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.health.heartbeat import Activity
 from everstep.trainer.megatron_loop.adapter import features, hooks, library
@@ -162,11 +164,13 @@ class Steps:
         prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
         self._judges_losses = assignment.config.rerun.judges_losses
-        self._vetoes = Vetoes()
+        self._vetoes = Vetoes(assignment.world_size // len(assignment.replica_groups))
         self._vetoes.is_ending = bool(assignment.save_request and assignment.save_request.last)
+        self._reruns.why_inexact = lambda: self._vetoes.why_inexact(self._state)
         policy = Policy(assignment.config.rerun, assignment.config.spike.patience)
         self._suspects = SuspectSteps(votes, policy, self._objection_to, self._veto, self._vetoed)
         self._last_veto = ""
+        self._next_kept_evaluation = 0
         self._held_error: RuntimeError | None = None
         self._created_at = spec.clock.now()
         self._start_seconds = 0.0
@@ -376,7 +380,7 @@ class Steps:
         self._held_error = self._held_error or self._reruns.evidence.held_error
         rerun = self._assignment.plan.pending_rerun
         was_rerun = rerun is not None and rerun.step == step
-        if was_rerun or logged.is_skipped or not (are_on and self._judges_losses):
+        if was_rerun or not (are_on and self._judges_losses):
             self._raise_held_error()
         self._loggers.add_speed(done, logged.tensorboard_interval, self.votes.peak_memory)
 
@@ -387,9 +391,7 @@ class Steps:
         self._evaluation_began = self._assignment.spec.clock.now()
         with self._watch.during(Activity.VALIDATION):
             if self._may_rerun_spike:
-                # Neither a spike in this step nor a later one may repeat the evaluation.
-                self._exchange_metrics("evaluation")
-                self._schedule.ask()
+                self._keep_from_reruns()
             yield
 
     def evaluated(self, losses: dict[str, Tensor]) -> None:
@@ -641,17 +643,22 @@ class Steps:
     def _may_rerun_spike(self) -> bool:
         """Whether the running step could yet turn out to be a spike that is rerun."""
         is_in_step = self._start_seconds > 0 and not self._has_trained
-        may_be_warm = self._done >= min(self._assignment.config.spike.window, FIRST_VALUES)
-        return self._judges_losses and self._takes_snapshots and is_in_step and may_be_warm
+        return self._judges_losses and self._takes_snapshots and is_in_step and self._may_be_warm
+
+    @property
+    def _may_be_warm(self) -> bool:
+        return self._done >= min(self._assignment.config.spike.window, FIRST_VALUES)
 
     def _objection_to(self, reading: Reading) -> Verdict | None:
         return self._reruns.objection_to(reading, can_repeat=self._takes_snapshots)
 
-    def _veto(self) -> str:
+    def _veto(self, reading: Reading) -> str:
         """Return this rank's reason against a rerun that the user has not asked for, or ""."""
         assert self._snapshots is not None
         if self._snapshots.problem or self._check.doubts_snapshots:
             return "the job cannot rely on its snapshots"
+        if 0 < reading.point.grad_norm < math.inf and not self._may_be_warm:
+            return "the gradients are finite, and the job has only just begun"
         if self._assignment.snapshots.trial and not self._reports.has_committed:
             return "a rerun would revert the update that is on trial"
         start_seconds = max(self._start_seconds, self._assignment.snapshots.start_seconds)
@@ -664,6 +671,14 @@ class Steps:
         if why != self._last_veto and self._assignment.rank == 0:
             print(f"WARNING: No rerun checks the GPUs, because {why}, although {reading}.")
         self._last_veto = why
+
+    def _keep_from_reruns(self) -> None:
+        """Keep a spike in this step or a later one from repeating the evaluation that begins."""
+        self._exchange_metrics("evaluation")
+        # Frequent evaluations must not undo the spacing of snapshots.
+        if self._done >= self._next_kept_evaluation:
+            self._next_kept_evaluation = self._done + LONGEST_INTERVAL
+            self._schedule.ask()
 
     def _raise_held_error(self) -> None:
         """Raise Megatron's error for a NaN after all, since no rerun or policy deals with it."""

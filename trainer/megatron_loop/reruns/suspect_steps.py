@@ -33,7 +33,7 @@ class SuspectSteps:
         votes: Votes,
         policy: Policy,
         objection_to: Callable[[Reading], Verdict | None],
-        veto: Callable[[], str],
+        veto: Callable[[Reading], str],
         on_veto: Callable[[Reading, str], None],
     ) -> None:
         self._votes, self._policy = votes, policy
@@ -76,7 +76,7 @@ class SuspectSteps:
     def _is_vetoed(self, reading: Reading) -> bool:
         if self._policy.covers(reading) or reading.point.ruins_weights:
             return False
-        why = max(self._votes.cast("veto", [self._veto()]).result().words)
+        why = max(self._votes.cast("veto", [self._veto(reading)]).result().words)
         if why:
             self._vetoed = reading.point.step
             self._on_veto(reading, why)

@@ -7,16 +7,17 @@ from typing import Final
 from everstep.trainer.megatron_loop.adapter import repeatability
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.base import sigterm
+from everstep.trainer.megatron_loop.reruns.diagnosis import MOST_FAILURES
 
-MOST_STARTS: Final = 4
-"""The time that the reruns of a spike may take, in starts of the ranks with their repeated steps.
-"""
+USUAL_STARTS: Final = 3
+"""The starts of the ranks that a spike takes, besides at most one for each GPU of a replica."""
 
 
 class Vetoes:
     """Create this before the data loaders. Each reason is a clause that fits after "because"."""
 
-    def __init__(self) -> None:
+    def __init__(self, gpus_per_replica: int) -> None:
+        self._most_starts = USUAL_STARTS + min(gpus_per_replica, MOST_FAILURES)
         self.is_ending = False
         """Whether the loop has decided to exit, or the job was told to. Any thread may set it."""
         self.is_in_unknown_save = False
@@ -29,7 +30,7 @@ class Vetoes:
         """Return how a rerun could cost the job a save or an exit, or ""."""
         if self.is_ending or sigterm.handled.is_set():
             return "the job is ending"
-        if seconds_left < MOST_STARTS * restart_seconds:
+        if seconds_left < self._most_starts * restart_seconds:
             return "the time of --exit-duration-in-mins is nearly over"
         if self.is_in_unknown_save:
             return "the script is saving a checkpoint that no flag asks for"

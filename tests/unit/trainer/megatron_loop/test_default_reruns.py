@@ -107,6 +107,16 @@ def test_a_nan_that_is_only_logged_is_rerun_once_and_hides_no_huge_norm():
     assert job.reruns(math.nan, 5e11)
 
 
+def test_an_infinite_norm_of_the_data_hides_no_huge_one():
+    job = Job()
+    assert [job.reruns(norm=it) for it in (math.inf, math.inf, 5e11)] == [True, False, True]
+
+
+def test_a_spike_that_vanishes_from_other_weights_backs_off():
+    backoff = Backoff().after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
+    assert [backoff.wants_rerun(Rise(1.0, it)) for it in (10, 100)] == [False, True]
+
+
 def test_a_rerun_that_finds_a_fault_does_not_back_off():
     assert Backoff().after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0) == Backoff()
 

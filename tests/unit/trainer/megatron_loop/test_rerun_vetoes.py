@@ -37,7 +37,7 @@ def suspect_steps(others_veto="", choice=None):
     votes.cast.return_value.result.return_value.words = {"", others_veto}
     policy = Policy(RerunConfig(on_correct_result=choice), 3)
     objection = lambda it: policy.at_first_sight(it, can_repeat=True)  # noqa: E731
-    return SuspectSteps(votes, policy, objection, str, Mock()), votes
+    return SuspectSteps(votes, policy, objection, lambda _: "", Mock()), votes
 
 
 def test_a_healthy_step_gets_its_snapshot_without_a_vote_or_the_training_thread():
@@ -74,7 +74,7 @@ def test_a_failure_before_the_decision_leaves_no_thread_waiting():
 
 
 def test_no_rerun_begins_near_an_exit():
-    vetoes = Vetoes()
+    vetoes = Vetoes(1)
     assert not vetoes.why_not_now(seconds_left=3600, restart_seconds=120)
     assert "nearly over" in vetoes.why_not_now(seconds_left=300, restart_seconds=120)
     vetoes.is_in_unknown_save = True
@@ -97,12 +97,31 @@ class Samples:
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("noise", [0, 1])
 def test_random_samples_are_found_without_advancing_any_generator(noise):
-    vetoes = Vetoes()
+    vetoes = Vetoes(1)
     samples, before = DataLoader(Samples(noise)).dataset, torch.get_rng_state()
     why = vetoes.why_inexact(Mock(loaders=ExternalLoaders()))
     assert why == noise * "the data set changes a sample each time it is read"
     assert samples.random.getstate() == random.Random(0).getstate()
     assert torch.get_rng_state().equal(before)
+
+
+class Lines(Samples):
+    def __init__(self, file):
+        self.file = file
+
+    def __getitem__(self, index):
+        self.file.seek(index * 10_000)
+        return torch.tensor(list(self.file.read(4)))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_random_collator_is_found_without_moving_the_data_sets_open_file(tmp_path):
+    (tmp_path / "data").write_bytes(bytes(10**6))
+    vetoes = Vetoes(1)
+    with (tmp_path / "data").open("rb", buffering=0) as file:
+        DataLoader(Lines(file), collate_fn=lambda samples: samples[0] + torch.rand(4))
+        assert "changes a sample" in vetoes.why_inexact(Mock(loaders=ExternalLoaders()))
+        assert file.tell() == 0
 
 
 @pytest.mark.parametrize(
@@ -114,12 +133,12 @@ def test_an_external_loader_needs_a_state(monkeypatch, iterable, is_external, is
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
     loaders = ExternalLoaders()
     loaders.track([SimpleNamespace(iterable=iterable)], is_external=is_external)
-    assert bool(Vetoes().why_inexact(Mock(loaders=loaders))) == is_vetoed
+    assert bool(Vetoes(1).why_inexact(Mock(loaders=loaders))) == is_vetoed
 
 
 def test_the_backoff_is_restored_from_a_snapshot_or_from_the_steps_file(tmp_path):
     old = LossCurve(SpikeConfig())
-    old.backoff = Backoff(500.0, 1.0, 1e300)
+    old.backoff = Backoff(500.0, 1.0, 20.0, True)
     line = {"step": 6, "loss": 3.0, "grad_norm": None, "rerun_backoff": old.backoff}
     (tmp_path / "steps.jsonl").write_text(json.dumps(line) + "\n")
     assignment = Mock(logs=tmp_path / "logs", snapshots=Mock(trial=None))
