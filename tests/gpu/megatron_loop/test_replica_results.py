@@ -10,6 +10,8 @@ import pytest
 from tests.gpu.megatron_loop import test_cuda_graphs as graphs
 from tests.gpu.megatron_loop.bridge_jobs import run_recipe
 from tests.gpu.megatron_loop.jobs import TINY, run_job
+from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 
 pytestmark = pytest.mark.chaos
 
@@ -56,7 +58,9 @@ def check_results(job, replicas, *, norms_from):
     ],
 )
 def test_the_results_add_up_to_what_megatron_logs(tmp_path, flags, gpus, norms_from):
-    job = run_job(tmp_path, *TINY, flags, gpus=gpus, patches=[partial(ask_after_each_step, 3)])
+    any_version = {"script": SCRIPT, "transformer_engine": True}
+    patches = [partial(ask_after_each_step, 3)]
+    job = run_job(tmp_path, SMALL, TUNED, flags, gpus=gpus, patches=patches, **any_version)
     check_results(job, gpus, norms_from=norms_from)
 
 
