@@ -18,6 +18,9 @@ CLEAR_RISE: Final = 2.0
 TRAINING_PER_RERUN: Final = 1000.0
 """The seconds of training that make up for a second of a fruitless rerun. That is 0.1 %, which
 leaves as much again for the backoff during which a run ends."""
+DOUBTFUL_RERUNS: Final = 12
+"""How many spikes may vanish without proof before others are no longer rerun. A GPU that errs now
+and then is found only after several."""
 
 
 class Rise(NamedTuple):
@@ -53,12 +56,15 @@ class Backoff(NamedTuple):
 
         `is_proof` says that a normal result of theirs shows a fault, and not just other rounding.
         """
-        if not is_proof and max(rise) < CLEAR_RISE:
+        owed = TRAINING_PER_RERUN * rerun_seconds
+        if owed > 0 and not is_proof and max(rise) < CLEAR_RISE:
+            if self.seconds < DOUBTFUL_RERUNS * owed:
+                return self._replace(seconds=self.seconds + owed)
             rise = Rise(LARGE_RISE, LARGE_RISE)
-        if rerun_seconds > 0 and max(rise) >= CLEAR_RISE:
+        if owed > 0 and max(rise) >= CLEAR_RISE:
             loss, grad_norm = _finite_part(rise)
             return Backoff(
-                self.seconds + TRAINING_PER_RERUN * rerun_seconds,
+                self.seconds + owed,
                 max(self.loss, loss),
                 max(self.grad_norm, grad_norm),
                 self.covers_not_finite or math.inf in rise,

@@ -112,8 +112,11 @@ def test_an_infinite_norm_of_the_data_hides_no_huge_one():
     assert [job.reruns(norm=it) for it in (math.inf, math.inf, 5e11)] == [True, False, True]
 
 
-def test_a_spike_that_vanishes_from_other_weights_backs_off():
-    backoff = Backoff().after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
+def test_spikes_that_vanish_from_other_weights_back_off_only_after_a_dozen():
+    backoff = Backoff()
+    for _ in range(13):
+        assert backoff.wants_rerun(Rise(1.0, 5.0))
+        backoff = backoff.after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
     assert [backoff.wants_rerun(Rise(1.0, it)) for it in (10, 100)] == [False, True]
 
 
