@@ -6,9 +6,12 @@ docs/numerics.md explains them. summary.json and the journal use the values of t
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from everstep.health.events import DeviceId
+
+MAX_PARTS: Final = 8
+"""The number of reruns in which suspects may take turns, if the job cannot spare them all."""
 
 
 class AnomalyKind(StrEnum):

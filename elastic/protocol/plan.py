@@ -483,10 +483,15 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         guest = self.guest_of(place.replica)
         replicas = guest.replicas if guest else self.full_tp_replicas
         adjacent = self.snapshots.adjacent_replicas or len(replicas)
-        block, within = divmod(replicas.index(place.replica), adjacent)
+        block, within = divmod(self._numbers_in_world[place.replica], adjacent)
         row = (block * self.stages_of(place.replica) + place.stage) * adjacent + within
         active = self.layout.replica(place.replica).active
         return row * len(active) + active.index(place.slot)
+
+    @cached_property
+    def _numbers_in_world(self) -> Mapping[int, int]:
+        worlds = self.full_tp_replicas, *(guest.replicas for guest in self.guests)
+        return {replica: number for world in worlds for number, replica in enumerate(world)}
 
     def groups_of(self, rank: int) -> tuple[GroupSpec, ...]:
         """Return the process groups that a worker's global `rank` belongs to, in creation order."""

@@ -60,7 +60,8 @@ class Backoff(NamedTuple):
         if owed > 0 and not is_proof and max(rise) < CLEAR_RISE:
             if self.seconds < DOUBTFUL_RERUNS * owed:
                 return self._replace(seconds=self.seconds + owed)
-            rise = Rise(LARGE_RISE, LARGE_RISE)
+            # The spike was at least this high, or it would not have been rerun.
+            rise = Rise(LARGE_RISE * self.loss, LARGE_RISE * self.grad_norm)
         if owed > 0 and max(rise) >= CLEAR_RISE:
             loss, grad_norm = _finite_part(rise)
             return Backoff(

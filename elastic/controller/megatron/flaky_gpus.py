@@ -38,7 +38,7 @@ FIND_IT: Final = "find the faulty GPU with `everstep health check`, and add spar
 ON_TRIAL: Final = "other suspects still train, so if the errors stop, have these GPUs checked"
 SPIKY_SECONDS: Final = 14 * 86_400.0
 """How long data counts as spiky after a spike that was no error. It must outlast a backoff."""
-MOST_NAMES: Final = 12_000
+MAX_NAMES: Final = 12_000
 """The number of GPU names in all counted errors, so that they fit into one value of etcd."""
 
 
@@ -59,7 +59,7 @@ class FlakyGpus:
         known = {it.anomaly: it for it in (*new, *self._policy.record.transients)}
         recent = (it for it in known.values() if it.seen_at > now - self._seconds)
         errors = sorted(recent, key=lambda it: it.seen_at)
-        while sum(len(it.gpus) for it in errors) > MOST_NAMES:
+        while sum(len(it.gpus) for it in errors) > MAX_NAMES:
             del errors[0]
         self._policy.keep_transients(errors)
 

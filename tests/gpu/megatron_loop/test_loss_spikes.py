@@ -98,12 +98,13 @@ def test_a_nan_of_the_data_that_megatron_does_not_rerun_ends_the_job_like_an_err
 
 @pytest.mark.chaos
 def test_spikes_from_a_gpu_leave_no_trace_in_the_training(stock, tmp_path):
-    faults, settings = [spike(10, 0), spike(12, 1, persistent=True)], with_policy("continue")
+    faults = [spike(10, 0), spike(12, 1, persistent=True)]
+    settings = *with_policy("continue"), "megatron.max_snapshot_overhead=null"
     job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=faults, settings=settings)
 
     assert anomalies(job) == [
         (10, "undecided", "redo", None),
-        (10, "transient", "continue", None),
+        (10, "transient", "continue", "node0/0"),
         (12, "undecided", "redo", None),
         (12, "undecided", "redo", "node0/1"),
         (12, "persistent", "fence", "node0/1"),

@@ -164,7 +164,7 @@ class Steps:
         prepare_load(assignment, self._load_early, votes)
         self._reruns = Reruns(assignment, link, watch, self, guests.rerun_results)
         self._judges_losses = assignment.config.rerun.judges_losses
-        self._vetoes = Vetoes(assignment.world_size // len(assignment.replica_groups))
+        self._vetoes = Vetoes(assignment.world_size, len(assignment.replica_groups))
         self._vetoes.is_ending = bool(assignment.save_request and assignment.save_request.last)
         self._reruns.why_inexact = lambda: self._vetoes.why_inexact(self._state)
         policy = Policy(assignment.config.rerun, assignment.config.spike.patience)

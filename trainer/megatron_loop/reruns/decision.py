@@ -11,8 +11,8 @@ from everstep.trainer.megatron_loop.reruns.policy import Policy
 def decide(run: Run, step: int, rerun: PendingRerun | None, policy: Policy) -> Verdict | None:
     """Return what to do after a rerun, or after a run that Megatron's checks have objected to."""
     reading = run.reading
-    if reading is not None:
-        reading = policy.in_rerun(reading)
+    if reading is not None and rerun is not None:
+        reading = policy.in_rerun(reading, rerun.seen)
         run = run._replace(kind=reading.kind, reading=reading)
     found = diagnose(run, rerun)
     if found is None:

@@ -32,7 +32,7 @@ BEYOND_DROPOUT: Final = 20.0
 """The same for two runs with other random numbers."""
 HUGE_RISE: Final = 1000.0
 """The rise of a norm that data seldom causes. It guides the search, but proves nothing."""
-MOST_FAILURES: Final = 16
+MAX_FAILURES: Final = 16
 """The number of wrong runs after which the diagnosis of a step is given up."""
 
 
@@ -270,10 +270,10 @@ _IF_NORMAL: Final = (
 
 _IF_WRONG: Final = (
     _Row(
-        lambda case: case.rerun.failures + 1 >= MOST_FAILURES,
+        lambda case: case.rerun.failures + 1 >= MAX_FAILURES,
         Diagnosis.UNDECIDED,
         Remedy.HALT,
-        f"{MOST_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
+        f"{MAX_FAILURES} wrong runs have not shown the cause, so check the data and the GPUs",
     ),
     _Row(
         lambda case: case.needs_control and case.has_improved,

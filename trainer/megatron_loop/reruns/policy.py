@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.megatron_loop.reruns.diagnosis import NOT_FINITE, Verdict
 from everstep.trainer.numerics.backoff import CLEAR_RISE
@@ -45,7 +45,7 @@ class Policy:
             return _REPEAT
         return self._as_chosen(reading, can_repeat=can_repeat) if self.covers(reading) else None
 
-    def in_rerun(self, reading: Reading) -> Reading:
+    def in_rerun(self, reading: Reading, earlier: WrongRun) -> Reading:
         """Judge a repeated step by the threshold that has caused its rerun.
 
         Without a policy that was a large rise, which a small spike of the data does not repeat.
@@ -53,7 +53,10 @@ class Policy:
         if self.settings.has_policy or reading.kind in NOT_FINITE:
             return reading
         if max(reading.rise) < CLEAR_RISE:
-            return reading._replace(kind=None, is_borderline=False)
+            # The earlier run may itself have been only just above that line.
+            pairs = (reading.point.loss, earlier.loss), (reading.point.grad_norm, earlier.grad_norm)
+            is_near = [before < CLEAR_RISE * now for now, before in pairs if before > 0]
+            return reading._replace(kind=None, is_borderline=bool(is_near) and all(is_near))
         return reading._replace(is_borderline=reading.kind is None)
 
     def after_rerun(self, found: Verdict, reading: Reading) -> Verdict:

@@ -19,8 +19,6 @@ class ReplicaResult(NamedTuple):
     members: tuple[Member, ...]
     loss: float
     grad_norm: float
-    norms: tuple[float, ...] = ()
-    """The norm of each member's own gradients."""
 
 
 def of_replicas(groups: Sequence[Mapping[Member, RankResult]]) -> list[ReplicaResult]:
@@ -43,7 +41,7 @@ def _combined(group: Mapping[Member, RankResult], has_all_norms: bool) -> Replic
     norms = tuple(rank.grad_norm or 0.0 for rank in ranks)
     if not has_all_norms:
         norms = tuple(map(_unless_finite, norms))
-    return ReplicaResult(tuple(group), loss, math.hypot(*norms), norms)
+    return ReplicaResult(tuple(group), loss, math.hypot(*norms))
 
 
 def _share_their_loss(replicas: Sequence[ReplicaResult]) -> bool:

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 from typing import Final
 
+from everstep.elastic.protocol.anomalies import MAX_PARTS
 from everstep.trainer.megatron_loop.adapter import repeatability
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.base import sigterm
-from everstep.trainer.megatron_loop.reruns.diagnosis import MOST_FAILURES
 
 USUAL_STARTS: Final = 3
-"""The starts of the ranks that a spike takes, besides at most one for each GPU of a replica."""
+"""The starts of the ranks that a spike takes, besides one for each turn of its suspects."""
 
 
 class Vetoes:
     """Create this before the data loaders. Each reason is a clause that fits after "because"."""
 
-    def __init__(self, gpus_per_replica: int) -> None:
-        self._most_starts = USUAL_STARTS + min(gpus_per_replica, MOST_FAILURES)
+    def __init__(self, gpus: int, replicas: int) -> None:
+        # The GPUs of a single replica can sit out only as far as there are spares.
+        turns = min(gpus, MAX_PARTS) if replicas == 1 else 1
+        self._max_starts = USUAL_STARTS + turns
         self.is_ending = False
         """Whether the loop has decided to exit, or the job was told to. Any thread may set it."""
         self.is_in_unknown_save = False
@@ -30,7 +32,7 @@ class Vetoes:
         """Return how a rerun could cost the job a save or an exit, or ""."""
         if self.is_ending or sigterm.handled.is_set():
             return "the job is ending"
-        if seconds_left < self._most_starts * restart_seconds:
+        if seconds_left < self._max_starts * restart_seconds:
             return "the time of --exit-duration-in-mins is nearly over"
         if self.is_in_unknown_save:
             return "the script is saving a checkpoint that no flag asks for"

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from everstep.elastic.config.numerics import RerunConfig, SpikeConfig
-from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
+from everstep.elastic.protocol.anomalies import Diagnosis, Remedy, WrongRun
 from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
 from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.numerics.backoff import Backoff, Rise
@@ -118,6 +118,16 @@ def test_spikes_that_vanish_from_other_weights_back_off_only_after_a_dozen():
         assert backoff.wants_rerun(Rise(1.0, 5.0))
         backoff = backoff.after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
     assert [backoff.wants_rerun(Rise(1.0, it)) for it in (10, 100)] == [False, True]
+    backoff = backoff.after(Rise(1.0, 1.2), 1.0, rerun_seconds=60.0, is_proof=False)
+    assert [backoff.wants_rerun(Rise(1.0, it)) for it in (100, 1000)] == [False, True]
+
+
+@pytest.mark.parametrize(("earlier", "is_borderline"), [(2.05, True), (5.0, False)])
+def test_a_rerun_is_clearly_normal_only_if_it_halves_the_earlier_result(earlier, is_borderline):
+    job = Job()
+    reading = job.read(norm=1.9)
+    seen = WrongRun(loss=reading.point.loss, grad_norm=earlier)
+    assert job.policy.in_rerun(reading, seen).is_borderline == is_borderline
 
 
 def test_a_rerun_that_finds_a_fault_does_not_back_off():
@@ -174,5 +184,5 @@ def test_only_a_policy_or_ruined_weights_keep_data_from_being_trained_on(
 )
 def test_a_rerun_is_judged_by_the_threshold_that_caused_it(settings, norm, expected):
     job = Job(**settings)
-    reading = job.policy.in_rerun(job.read(norm=norm))
+    reading = job.policy.in_rerun(job.read(norm=norm), WrongRun(grad_norm=50.0))
     assert (reading.kind, reading.is_borderline) == expected

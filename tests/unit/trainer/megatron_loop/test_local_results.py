@@ -131,7 +131,7 @@ def test_megatrons_error_is_held_back_only_if_all_ranks_will_see_the_nan(megatro
 
 def test_a_replica_has_the_loss_of_its_last_stage_and_the_norm_of_all():
     stages = {"first": RankResult(grad_norm=3), "last": RankResult(16, 8, 4)}
-    assert of_replicas([stages]) == [(("first", "last"), 2, 5, (3, 4))]
+    assert of_replicas([stages]) == [(("first", "last"), 2, 5)]
 
 
 @pytest.mark.parametrize(

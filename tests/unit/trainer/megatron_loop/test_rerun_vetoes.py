@@ -74,8 +74,8 @@ def test_a_failure_before_the_decision_leaves_no_thread_waiting():
 
 
 def test_no_rerun_begins_near_an_exit():
-    vetoes = Vetoes(1)
-    assert not vetoes.why_not_now(seconds_left=3600, restart_seconds=120)
+    vetoes = Vetoes(gpus=1024, replicas=16)
+    assert not vetoes.why_not_now(seconds_left=600, restart_seconds=120)
     assert "nearly over" in vetoes.why_not_now(seconds_left=300, restart_seconds=120)
     vetoes.is_in_unknown_save = True
     assert "no flag" in vetoes.why_not_now(math.inf, 120)
@@ -97,7 +97,7 @@ class Samples:
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("noise", [0, 1])
 def test_random_samples_are_found_without_advancing_any_generator(noise):
-    vetoes = Vetoes(1)
+    vetoes = Vetoes(gpus=1, replicas=1)
     samples, before = DataLoader(Samples(noise)).dataset, torch.get_rng_state()
     why = vetoes.why_inexact(Mock(loaders=ExternalLoaders()))
     assert why == noise * "the data set changes a sample each time it is read"
@@ -117,7 +117,7 @@ class Lines(Samples):
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_random_collator_is_found_without_moving_the_data_sets_open_file(tmp_path):
     (tmp_path / "data").write_bytes(bytes(10**6))
-    vetoes = Vetoes(1)
+    vetoes = Vetoes(gpus=1, replicas=1)
     with (tmp_path / "data").open("rb", buffering=0) as file:
         DataLoader(Lines(file), collate_fn=lambda samples: samples[0] + torch.rand(4))
         assert "changes a sample" in vetoes.why_inexact(Mock(loaders=ExternalLoaders()))
@@ -133,7 +133,7 @@ def test_an_external_loader_needs_a_state(monkeypatch, iterable, is_external, is
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
     loaders = ExternalLoaders()
     loaders.track([SimpleNamespace(iterable=iterable)], is_external=is_external)
-    assert bool(Vetoes(1).why_inexact(Mock(loaders=loaders))) == is_vetoed
+    assert bool(Vetoes(gpus=1, replicas=1).why_inexact(Mock(loaders=loaders))) == is_vetoed
 
 
 def test_the_backoff_is_restored_from_a_snapshot_or_from_the_steps_file(tmp_path):

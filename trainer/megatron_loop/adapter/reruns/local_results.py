@@ -27,7 +27,7 @@ from everstep.trainer.numerics.rank_result import RankResult
 
 STEPS_KEPT: Final = 2
 """The ranks learn of a spike at the end of the next step."""
-MOST_BYTES: Final = 512
+MAX_BYTES: Final = 512
 """CUDA's smallest allocation. A loss with a larger storage is a view, perhaps of an activation."""
 
 Loss = list[Tensor | float]
@@ -171,7 +171,7 @@ def _losses_in(reports: Any, most: int | None = None) -> list[Loss]:
 def _size_of(part: object) -> float:
     """Return how many numbers `part` has, or infinity if it is not safe to keep and read."""
     if type(part) is Tensor and part.layout == torch.strided:
-        return part.numel() if part.untyped_storage().nbytes() <= MOST_BYTES else math.inf
+        return part.numel() if part.untyped_storage().nbytes() <= MAX_BYTES else math.inf
     return 1 if isinstance(part, int | float) else math.inf
 
 
