@@ -128,6 +128,12 @@ class WrongResults:
         if last.has_moved and (remaining := suspects.intersection(last.untested)):
             return self._without(remaining, again, plan, now)
         rerun = dataclasses.replace(rerun, since=last.since, failures=again.failures)
+        shape = self._job.shape
+        tested = {member.device for member in last.suspects}
+        if last.is_control and tested < suspects and len(groups_of(plan, shape, suspects)) > 1:
+            # Nothing names a replica, and any other part might leave yet another layout.
+            untested = tuple(sorted(suspects - tested))
+            return dataclasses.replace(rerun, suspects=last.suspects, untested=untested)
         rerun = self._without(suspects, rerun, plan, now)
         return dataclasses.replace(rerun, control=()) if last.is_control else rerun
 
@@ -157,16 +163,14 @@ class WrongResults:
     ) -> tuple[DeviceId, ...]:
         """Return the GPUs to leave out so that the job is as small as without `part`, if it can."""
         full = {member.device for _, member in plan.whole_placement}
-        idle = set(self._job.members.devices) - full
         groups = groups_of(plan, self._job.shape, full)
-        others = [group for group in groups if part.isdisjoint(group)]
-        dropped = len(groups) - len(others)
-        if rerun.suspects:
-            # The suspects are taking turns, so `plan` itself already lacks as many.
-            dropped = 0
-        if not part <= full or dropped > len(others):
+        count = sum(len(group) for group in groups if not part.isdisjoint(group))
+        # If the suspects take turns, those that `plan` lacks return for the run without `part`.
+        others = [member.device for member in rerun.suspects]
+        others += [device for group in groups if part.isdisjoint(group) for device in group]
+        if not part <= full or count > len(others):
             return ()
-        return tuple(sorted(idle.union(*others[:dropped])))
+        return tuple(sorted(others[:count]))
 
     def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""

@@ -172,6 +172,15 @@ def test_a_spike_that_depends_on_dropout_masks_blames_nobody():
     assert not job.banned and not job.sent(Fence)
 
 
+def test_suspects_that_take_turns_try_the_layout_in_which_the_spike_vanished():
+    job = Job(shape_of(replicas=4), has_norms=False)
+    job.commit(19)
+    for replicas, norm in (4, 99.0), (4, 99.0), (2, 99.0), (3, 1.0), (3, 1.0):
+        assert len(job.plan.rows) == replicas
+        job.compute(20, of_data=norm, is_random=True)
+    assert not job.banned and not job.sent(Fence)
+
+
 def test_an_error_counts_once_if_a_failure_follows_its_rerun():
     job = Job(spares=2)
     job.commit(19)
