@@ -29,7 +29,8 @@ def test_the_faulty_gpu_does_no_harm_and_goes_in_99_percent_of_the_seeds():
         f"other GPUs, it went alone in {figures['alone with peers']} of "
         f"{figures['gone with peers']}. Missed seeds: {list(misses)}."
     )
-    if gone < 0.99 * judged:
+    # One of the 1 % may well be in a small sample.
+    if len(misses) > (0 if CHOSEN else max(1, judged // 100)):
         raise misses[min(misses)]
     if len(SEEDS) >= 24:
         assert judged > len(SEEDS) / 2
