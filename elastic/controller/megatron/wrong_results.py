@@ -11,7 +11,6 @@ import dataclasses
 import zlib
 from collections.abc import Collection
 from functools import partial
-from typing import Final
 
 from everstep.elastic.controller.anomalies import anomaly_entry
 from everstep.elastic.controller.events import Effect
@@ -25,7 +24,7 @@ from everstep.elastic.controller.megatron.rollbacks import Rollbacks
 from everstep.elastic.controller.megatron.states import MegatronStates
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.planning.situation import Situation
-from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy, WrongRun
+from everstep.elastic.protocol.anomalies import MAX_PARTS, AnomalyKind, Diagnosis, Remedy, WrongRun
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Ban
 from everstep.elastic.protocol.messages import Anomaly
@@ -33,8 +32,6 @@ from everstep.elastic.protocol.plan import PendingRerun, Plan
 from everstep.health.events import DeviceId
 
 RERUN_PENDING = "a step with a suspect result is being rerun, and guests skip Megatron's checks"
-MOST_PARTS: Final = 8
-"""The number of reruns in which suspects may take turns, if the job cannot spare them all."""
 
 
 class WrongResults:
@@ -149,7 +146,7 @@ class WrongResults:
         if len(groups) == 1 or not rerun.seen.is_rejected:
             half = [device for group in groups[: max(1, len(groups) // 2)] for device in group]
             spared = self._flaky.sparable(half, now)
-            part = spared if len(spared) * MOST_PARTS >= len(part) else part
+            part = spared if len(spared) * MAX_PARTS >= len(part) else part
         members = {member.device: member for member in plan.members}
         return dataclasses.replace(
             rerun,
