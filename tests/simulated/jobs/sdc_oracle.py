@@ -8,7 +8,7 @@ from collections import Counter
 from sdc_scenarios import LONG_RUN
 
 ERRORS = 10
-MOST_WASTE = 0.002
+MAX_WASTE = 0.002
 
 
 class _Oracle:
@@ -46,12 +46,14 @@ class FaultyOracle(_Oracle):
     An error is a run of a step in which the GPU is wrong, so reruns count too. A GPU that has gone
     makes no tenth error, so those that it would have made in its old place count as well. Once the
     job has dealt with the tenth in one window, it must train without the GPU, and have removed none
-    outside its replica. Replicas that share experts count as one. Otherwise `miss` says why not.
+    outside its replica, then or at its end. Otherwise `miss` says why not. Replicas that share
+    experts count as one.
     """
 
     def __init__(self, world):
         super().__init__(world)
         self._errors = []
+        self._real_errors = []
         self._has_ten = False
         self._is_judged = False
         self._replica = set()
@@ -77,9 +79,21 @@ class FaultyOracle(_Oracle):
             self._replica.update(world.name_of(member.device) for member in members)
             if self._has_ten:
                 self._judge("the faulty GPU makes an eleventh error")
-        since = now - world.config.rerun.transient_window_seconds
-        self._errors = [*self._errors[1 - ERRORS :], now]
-        self._has_ten |= len(self._errors) == ERRORS and self._errors[0] > since
+            self._real_errors.append(now)
+        self._errors.append(now)
+        self._has_ten |= self._end_with_ten(self._errors)
+        self.figures["ten real errors"] |= self._end_with_ten(self._real_errors)
+
+    def _end_with_ten(self, times):
+        window = self._world.config.rerun.transient_window_seconds
+        return len(times) >= ERRORS and times[-1] - times[-ERRORS] < window
+
+    def completed(self):
+        others = sorted(self._world.removed - self._replica)
+        if others and self.figures["gone"]:
+            self.miss = self._clock.violation(f"GPUs outside its replica stay removed: {others}")
+            for figure in "gone", "alone", "gone with peers", "alone with peers":
+                del self.figures[figure]
 
     def removes(self, gpus):
         # Unlike a ban, a fence lasts.
@@ -136,4 +150,4 @@ class HealthyOracle(_Oracle):
             self.figures["long runs"] = 1
             self.waste = 1 - needed / self._clock.now
             percent = 100 * self.waste
-            self._clock.check(self.waste <= MOST_WASTE, "reruns cost %.2f %% of the run", percent)
+            self._clock.check(self.waste <= MAX_WASTE, "reruns cost %.2f %% of the run", percent)

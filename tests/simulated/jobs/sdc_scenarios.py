@@ -12,7 +12,7 @@ DAY = 24 * HOUR
 WARM_UP = 300
 """The number of steps before the first spike or fault, which the detector needs."""
 LONG_RUN = 60 * DAY
-MOST_GPUS = 32
+MAX_GPUS = 32
 
 
 class Layout(NamedTuple):
@@ -140,6 +140,11 @@ def with_spiky_data(seed):
     job.allocation_seconds = rng.choice((seconds / 5, math.inf))
     count = min(1000, 15 / rng.random()) if is_long else min(100, 4 / rng.random() ** 0.5)
     job.spikes = _spikes(rng, job, round(count))
+    if rng.random() < 0.15:
+        # Some data gives norms as huge as those of a faulty GPU.
+        for step, spike in job.spikes.items():
+            if spike.grad_norm > 30:
+                job.spikes[step] = spike._replace(grad_norm=spike.grad_norm**2)
     return job
 
 
@@ -167,7 +172,7 @@ def _layout(rng, needs_other_gpus):
         stages = rng.choice((1, 1, 2, 4))
         replicas = rng.choice((1, 2, 2, 3, 4, 8, 16))
         workers = tensor * stages * replicas
-        if workers <= MOST_GPUS:
+        if workers <= MAX_GPUS:
             break
     together = 2 if replicas >= 4 and rng.random() < 0.2 else 1
     if workers < 8:

@@ -2,7 +2,8 @@
 
 The controller, its failure policy and the planner run with the defaults of `everstep megatron`.
 Unlike the other worlds, this one has no network, agents or workers, and passes uneventful steps at
-once, so that a job can last for months. It has no guests, and no other failures.
+once, so that a job can last for months. It has no guests and no other failures, no rank vetoes a
+rerun, and a rerun always gets the same samples.
 """
 
 from __future__ import annotations

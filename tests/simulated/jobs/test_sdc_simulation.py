@@ -24,7 +24,8 @@ def test_the_faulty_gpu_does_no_harm_and_goes_in_99_percent_of_the_seeds():
     gone, judged = figures["gone"], figures["ten errors"]
     print(
         f"\nOf {len(SEEDS)} jobs with a faulty GPU, {judged} had ten errors within one window, "
-        f"counting those that its removal avoided. It had gone in {gone} "
+        f"counting those that its removal avoided, and {figures['ten real errors']} without them. "
+        f"It had gone in {gone} "
         f"({gone / max(1, judged):.1%}), and alone in {figures['alone']}. Where its replica had "
         f"other GPUs, it went alone in {figures['alone with peers']} of "
         f"{figures['gone with peers']}. Missed seeds: {list(misses)}."
