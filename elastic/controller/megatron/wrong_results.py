@@ -125,6 +125,9 @@ class WrongResults:
         if last.has_moved and (remaining := suspects.intersection(last.untested)):
             return self._without(remaining, again, plan, now)
         rerun = dataclasses.replace(rerun, since=last.since, failures=again.failures)
+        if last.has_moved:
+            # No earlier suspect explains this run, so GPUs on trial that stood in come first.
+            suspects = suspects & banned_gpus(self._trials) or suspects
         shape = self._job.shape
         tested = {member.device for member in last.suspects}
         if last.is_control and tested < suspects and len(groups_of(plan, shape, suspects)) > 1:
@@ -252,11 +255,15 @@ class WrongResults:
         rerun = self._job.pending_reruns.open or self._rerun
         return rerun is not None and rerun.tests_gpus
 
+    @property
+    def _trials(self) -> list[Ban]:
+        return [ban for ban in self._policy.record.bans if ban.remedy == ON_TRIAL]
+
     def bans_in(self, situation: Situation) -> tuple[Ban, ...]:
         """Return the job's bans, except of GPUs on trial that must stand in for other suspects."""
         bans = self._policy.record.bans
         rerun = self._job.pending_reruns.open or self._rerun
-        trials = [ban for ban in bans if ban.remedy == ON_TRIAL]
+        trials = self._trials
         if not (trials and rerun and rerun.tests_gpus):
             return bans
         if can_spare(self._job, situation, banned_gpus(trials) | rerun.sitting_out):

@@ -287,6 +287,7 @@ class _Culprits(Culprits):
         self._world = world
         self._assignment = assignment
         self._signs = []
+        self._root = "checksums"
         self.recorder = SimpleNamespace(trace=[], is_random=world.job.has_dropout)
 
     def narrow(self, kind, seen_on):
