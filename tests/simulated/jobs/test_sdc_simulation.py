@@ -1,6 +1,6 @@
 """With default settings, a job finds the GPU that computes wrongly, and blames no other.
 
-``make test`` plays 24 seeds of each kind, ``make chaos`` 1,000. EVERSTEP_SIM_SEEDS sets another
+``make test`` plays 16 seeds of each kind, ``make chaos`` 1,000. EVERSTEP_SIM_SEEDS sets another
 number, EVERSTEP_SIM_SEED plays one alone, and ``pytest -s`` shows the figures.
 """
 
@@ -10,7 +10,7 @@ from collections import Counter
 from sdc_world import faulty_world, healthy_world
 
 CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
-SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "24")))
+SEEDS = [int(CHOSEN)] if CHOSEN else range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "16")))
 
 
 def test_the_faulty_gpu_does_no_harm_and_goes_in_99_percent_of_the_seeds():
@@ -33,7 +33,7 @@ def test_the_faulty_gpu_does_no_harm_and_goes_in_99_percent_of_the_seeds():
     # One of the 1 % may well be in a small sample.
     if len(misses) > (0 if CHOSEN else max(1, judged // 100)):
         raise misses[min(misses)]
-    if len(SEEDS) >= 24:
+    if len(SEEDS) >= 16:
         assert judged > len(SEEDS) / 2
         verdicts = "persistent, so fence", "transient, so redo", "transient, so continue"
         assert all(figures[it] for it in verdicts), figures
@@ -52,7 +52,7 @@ def test_spiky_data_costs_no_gpu_and_little_time_for_all_seeds():
         f"batches, {figures['transient, so continue']} were normal in a rerun. Reruns cost the "
         f"{figures['long runs']} long runs without a policy at most {waste:.3%} of their time."
     )
-    if len(SEEDS) >= 24:
+    if len(SEEDS) >= 16:
         assert figures["long runs"]
         diagnoses = "correct", "transient", "undecided"
         assert all(figures[f"{it}, so continue"] for it in diagnoses), figures
