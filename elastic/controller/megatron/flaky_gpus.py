@@ -145,7 +145,8 @@ class FlakyGpus:
             subject=Subject.GPUS,
             source=Source.WRONG_RESULTS,
             reason=evidence,
-            remedy=ON_TRIAL if 0 < len(part) < len(suspects) else FIND_IT,
+            # Other suspects may be on a node that has yet to join the job.
+            remedy=ON_TRIAL if len(part or suspects) < len(found.gpus) else FIND_IT,
             devices=tuple(map(str, part or suspects)),
             until=errors[-1].seen_at + self._seconds,
             generation=plan.generation if plan else max(1, self._job.generation),

@@ -7,6 +7,7 @@ number, EVERSTEP_SIM_SEED plays one alone, and ``pytest -s`` shows the figures.
 import os
 from collections import Counter
 
+import pytest
 from sdc_world import faulty_world, healthy_world
 
 CHOSEN = os.environ.get("EVERSTEP_SIM_SEED")
@@ -37,6 +38,17 @@ def test_the_faulty_gpu_does_no_harm_and_goes_in_99_percent_of_the_seeds():
         assert judged > len(SEEDS) / 2
         verdicts = "persistent, so fence", "transient, so redo", "transient, so continue"
         assert all(figures[it] for it in verdicts), figures
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(799, id="a suspect node joins late after a requeue"),
+        pytest.param(892, id="the only spare is the faulty GPU, and the data has a spike"),
+    ],
+)
+def test_a_job_with_one_replica_and_a_trial_ban_trains_on_no_wrong_result(seed):
+    faulty_world(seed).run()
 
 
 def test_spiky_data_costs_no_gpu_and_little_time_for_all_seeds():
