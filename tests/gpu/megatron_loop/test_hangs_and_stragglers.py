@@ -257,7 +257,7 @@ def slow_down_exactly():
 
     def slowed(faults, step, work):
         nonlocal factor
-        fault = faults._lasts(step, "slow")
+        fault = next(faults._lasts(step, "slow"), None)
         noise = Random(f"{faults._assignment.rank} {step}").gauss(1, 0.03)
         factor = noise * (fault.argument("factor") if fault else 1.0)
         return work()
