@@ -122,7 +122,7 @@ class TrainingData:
     def why_samples_vary(self) -> str:
         """Return why a loader at the right position may yet give other samples, or "".
 
-        A child process reads them, because that may advance generators with which training goes on.
+        A child process reads them, because that may advance generators that training still uses.
         """
         dataset = self._dataset
         # An IterableDataset has no position other than its loader's state.

@@ -37,7 +37,7 @@ class Policy:
         return reading.in_a_row > 1 and self.settings.on_correct_result == "rollback"
 
     def at_first_sight(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
-        """Return why the ranks must abandon a step that has run once, or None if they go on."""
+        """Return why the ranks must abandon a step that has run once, or None to keep it."""
         if reading.kind is None:
             return None
         can_repeat = can_repeat and self.settings.enabled
