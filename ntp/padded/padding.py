@@ -40,6 +40,8 @@ class Sizes:
     expert_tensor: int = 1
     alignment: int = 1
     """The multiple that FP8 needs in each rank's MLP columns and tokens, whatever it costs."""
+    context: int = 1
+    """The context-parallel size. It divides the `sequence` before sequence parallelism does."""
 
 
 def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
@@ -64,7 +66,7 @@ def padded(whole: Sizes, degree: int, replicas: int = 1) -> Sizes:
         heads=groups * whole.heads // (whole.query_groups * copies),
         query_groups=groups,
         ffn=_aligned(whole.ffn, whole.tensor, degree, whole.alignment),
-        sequence=_aligned(whole.sequence, whole.tensor, degree, whole.alignment),
+        sequence=_padded_sequence(whole, degree),
         experts=_round_up(whole.experts, expert_parallel),
         expert_ffn=_aligned(whole.expert_ffn, whole.expert_tensor, expert_tensor, whole.alignment),
         shared_ffn=_aligned(whole.shared_ffn, whole.tensor, degree, whole.alignment),
@@ -96,6 +98,12 @@ def key_copies(whole: Sizes, degree: int) -> int:
 
     choices = [copies for copies in range(1, heads + 1) if heads % copies == 0]
     return 1 if degree == whole.tensor else min(choices, key=work)
+
+
+def _padded_sequence(whole: Sizes, degree: int) -> int:
+    # A context-parallel rank has two chunks of equal length.
+    needed = lcm(whole.alignment, 2 if whole.context > 1 else 1)
+    return whole.context * _aligned(whole.sequence // whole.context, whole.tensor, degree, needed)
 
 
 def _aligned(size: int, parts_before: int, parts: int, needed: int = 1) -> int:

@@ -187,6 +187,7 @@ def _megatron_model(config: RunConfig) -> MegatronModel | None:
     sizes = Sizes(
         tensor=config.parallel.tensor,
         sequence=train.seq_length if given.pop("sequence_parallel") else 0,
+        context=config.megatron.context,
         **{field.name: given.pop(field.name) for field in fields(Sizes) if field.name in given},
     )
     return MegatronModel(

@@ -33,7 +33,7 @@ def model_sizes(args: Namespace) -> dict[str, Any] | None:
         # The memory estimate assumes that every replica holds all weights and gradients.
         return None
     sizes = asdict(sizes_of(args)) | counts
-    del sizes["tensor"], sizes["sequence"]
+    del sizes["tensor"], sizes["sequence"], sizes["context"]
     sizes |= {
         "hidden": args.hidden_size,
         "vocabulary": flags.get("padded_vocab_size") or args.vocab_size or 0,

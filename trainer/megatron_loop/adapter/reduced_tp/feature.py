@@ -38,6 +38,7 @@ REDUCED_TP: Final = Feature(
         f"{_ROUTER}.local_tokens_per_expert",
         "megatron.core.transformer.pipeline_parallel_layer_layout:PipelineParallelLayerLayout",
         "megatron.core.fp8_utils:is_float8tensor",
+        "megatron.core.tensor_parallel:all_to_all",
         "megatron.core.tensor_parallel:model_parallel_cuda_manual_seed",
         *in_module(
             "megatron.core.distributed.param_and_grad_buffer",

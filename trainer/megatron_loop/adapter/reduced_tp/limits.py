@@ -89,6 +89,7 @@ def sizes_of(args: Namespace) -> Sizes:
         expert_parallel=args.expert_model_parallel_size,
         expert_tensor=args.expert_tensor_parallel_size or tensor,
         alignment=fp8.alignment(vars(args)),
+        context=args.context_parallel_size,
     )
 
 
@@ -162,8 +163,7 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
     yield from given_flags(args, _FLAGS_OF_PADDING)
     if args.get("has_varying_lengths") and args["sequence_parallel"]:
         yield "with sequence parallelism, samples of varying length cannot be padded"
-    if args["context_parallel_size"] > 1:
-        yield "with context parallelism, heads and sequences cannot be padded"
+    yield from context_obstacles(args, whole, degree)
     if args.get("mtp_num_layers") and args["hidden_size"] % degree:
         yield "multi-token prediction divides the hidden size among the ranks"
     if args["multi_latent_attention"] and args["transformer_impl"] == "local":
@@ -172,6 +172,33 @@ def _obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]
         yield from _fp8_obstacles(args, padded(whole, degree))
     if whole.experts and padded(whole, degree).sequence != whole.sequence:
         yield from _router_obstacles(args)
+
+
+def context_obstacles(args: dict[str, Any], whole: Sizes, degree: int) -> Iterator[str]:
+    """Yield why context parallelism rules out `degree`, by Megatron's `args` or a model config."""
+    if whole.context == 1 or whole.tensor % degree == 0:
+        return
+    kinds = args.get("cp_comm_type") or "p2p"
+    for kind in [kinds] if isinstance(kinds, str) else kinds:
+        if kind != "p2p":
+            yield f"--cp-comm-type is {kind}, and only p2p allows padded heads and sequences"
+    if padded(whole, degree).sequence == whole.sequence:
+        return
+    for layers in "attention", "linear":
+        if (layout := args.get(f"{layers}_cp_layout") or "zigzag") != "zigzag":
+            yield f"--{layers}-cp-layout is {layout}, and only zigzag allows a padded sequence"
+    if args.get("dataloader_inter_document_masking"):
+        yield "--dataloader-inter-document-masking cannot be padded with context parallelism"
+    if args.get("position_embedding_type") == "mrope":
+        yield "--position-embedding-type mrope cannot be padded with context parallelism"
+    if args.get("mtp_num_layers") and _version() < (0, 21):
+        yield "before megatron-core 0.21, --mtp-num-layers averages over each CP rank's own tokens"
+
+
+def _version() -> tuple[int, int]:
+    from megatron.core import package_info
+
+    return package_info.MAJOR, package_info.MINOR
 
 
 def _fp8_obstacles(args: dict[str, Any], own: Sizes) -> Iterator[str]:
@@ -197,9 +224,7 @@ def _router_obstacles(args: dict[str, Any]) -> Iterator[str]:
 
     With padding, the last TP rank has fewer real tokens than the other ranks.
     """
-    from megatron.core import package_info
-
-    version = package_info.MAJOR, package_info.MINOR
+    version = _version()
     if version < (0, 20):
         yield "before megatron-core 0.20, routers count the tokens that pad a sequence"
     if args.get("dataloader_inter_document_masking"):

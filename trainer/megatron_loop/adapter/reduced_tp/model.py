@@ -6,7 +6,8 @@ other things need special handling:
 - No loss may see the logits beyond the vocabulary (logits.py).
 - Routers keep the real number of experts, so no token is routed to a padding expert.
 - With sequence parallelism, a sequence is padded at its end as it enters the model. Attention is
-  causal, so no real token sees the padding, and routers and losses exclude it.
+  causal, so no real token sees the padding, and routers and losses exclude it. With context
+  parallelism, that moves tokens to other ranks (zigzag.py).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from everstep.ntp.padded.padding import Sizes, key_copies, padded, padded_vocabu
 from everstep.trainer.megatron_loop.adapter.layer_patterns import pattern_of
 from everstep.trainer.megatron_loop.adapter.reduced_tp import fp8
 from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
+    context_obstacles,
     degrees_of,
     sizes_of,
     why_no_guests,
@@ -33,6 +35,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.limits import (
 )
 from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
 from everstep.trainer.megatron_loop.adapter.reduced_tp.pipeline import pipeline_flags
+from everstep.trainer.megatron_loop.adapter.reduced_tp.zigzag import Zigzag
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
@@ -77,6 +80,7 @@ class PaddedModel:
         self._own: Sizes
         self._args: Namespace
         self._logits: PaddedLogits | None = None
+        self._zigzag: Zigzag | None = None
         self._output_weights: list[Any] = []
 
     @property
@@ -120,10 +124,10 @@ class PaddedModel:
     def build(self, call: Call) -> None:
         from megatron.core import parallel_state
 
-        if kept := ", ".join(fp8.guest_flags(vars(call.arguments["config"]))):
-            raise GuestUnfit(f"a guest must change {kept}, which the script sets without the flags")
-        if self._guest.stages not in (0, call.arguments["config"].pipeline_model_parallel_size):
-            raise GuestUnfit("the script sets its pipeline-parallel size without the flags")
+        self._check_config(call.arguments["config"])
+        if self.added_tokens and self._full.context > 1:
+            group = parallel_state.get_context_parallel_group()
+            self._zigzag = Zigzag(self._full.sequence, self._own.sequence, group)
         real = self._get_vocabulary()
         rows = call.arguments["vocab_size"] = padded_vocabulary(
             real, self._full.tensor, self._degree
@@ -135,6 +139,14 @@ class PaddedModel:
         if pattern_of(call.arguments["self"]) != pattern_of(self._args):
             # Megatron would leave out the layers of the stages that this guest lacks.
             raise GuestUnfit("the script sets its hybrid layer pattern without the flags")
+
+    def _check_config(self, config: Any) -> None:
+        if kept := ", ".join(fp8.guest_flags(vars(config))):
+            raise GuestUnfit(f"a guest must change {kept}, which the script sets without the flags")
+        if self._guest.stages not in (0, config.pipeline_model_parallel_size):
+            raise GuestUnfit("the script sets its pipeline-parallel size without the flags")
+        if why := next(context_obstacles(vars(config), self._full, self._degree), ""):
+            raise GuestUnfit(f"in the model's config, {why}")
 
     def mask_logits(self, model: Sequence[Any]) -> None:
         """Hide the vocabulary's padding from the cross entropy that the finished `model` has.
@@ -162,23 +174,31 @@ class PaddedModel:
 
     def forward(self, call: Call) -> Any:
         given, model = call.arguments, call.arguments["self"]
-        added = self._pad_inputs(given) if self.added_tokens else 0
+        # Each packed document has its own zigzag split, so one more document moves no token.
+        zigzag = self._zigzag if given.get("packed_seq_params") is None else None
+        added = self._pad_inputs(given, zigzag) if self.added_tokens else 0
         output = call()
         if not model.post_process:
             return output
-        if added:
+        if zigzag:
+            output = zigzag.to_script(output)
+        elif added:
             output = output[:, :-added].contiguous()
         is_loss = given.get("labels") is not None
         return output if is_loss or not self._logits else self._logits.for_script(output)
 
-    def _pad_inputs(self, given: dict[str, Any]) -> int:
-        """Pad the model's inputs, and return the number of added tokens.
+    def _pad_inputs(self, given: dict[str, Any], zigzag: Zigzag | None) -> int:
+        """Pad the model's inputs, and return how much longer they are on this rank.
 
         With packed sequences, the whole microbatch is one sequence.
         """
         packed = given.get("packed_seq_params")
         samples = 1 if packed is None else self._args.micro_batch_size
-        length, added = samples * self._full.sequence, samples * self.added_tokens
+        context = self._full.context
+        if packed is not None and self._full.experts and samples * context > 1:
+            raise GuestUnfit("routers would not find the padding of the script's packed sequences")
+        length = samples * self._full.sequence // context
+        added = samples * self.added_tokens // context
         if given.get("labels") is not None and given.get("loss_mask") is None:
             # Multi-token prediction would count all positions.
             given["loss_mask"] = torch.ones_like(given["labels"])
@@ -187,12 +207,14 @@ class PaddedModel:
                 continue
             if tensor.shape[-1] != length:
                 raise GuestUnfit(f"the script passes {tensor.shape[-1]} {name} instead of {length}")
-            given[name] = pad(tensor, (0, added), value=value)
-        if (mask := given.get("attention_mask")) is not None:
+            real = zigzag.to_model(tensor) if zigzag else tensor
+            given[name] = pad(real, (0, length + added - real.shape[-1]), value=value)
+        # Context-parallel attention reads no mask.
+        if context == 1 and (mask := given.get("attention_mask")) is not None:
             queries = added * (mask.shape[-2] == length)
             given["attention_mask"] = pad(pad(mask, (0, added), value=True), (0, 0, 0, queries))
         if packed is not None:
-            given["packed_seq_params"] = _with_last_document(packed, added)
+            given["packed_seq_params"] = _with_last_document(packed, added * context)
         return added
 
     def build_router(self, call: Call) -> None:
@@ -200,7 +222,8 @@ class PaddedModel:
         config.num_moe_experts = self._full.experts
         if self.added_tokens and config.moe_z_loss_coeff and not config.calculate_per_token_loss:
             # The z loss is a mean of the ranks' means, which cover unequal numbers of real tokens.
-            config.moe_z_loss_coeff *= self._real_tokens() * self._degree / self._full.sequence
+            ranks = self._degree * self._full.context
+            config.moe_z_loss_coeff *= self._real_tokens() * ranks / self._full.sequence
         call()
 
     def route(self, call: Call) -> tuple[Tensor, Tensor]:
@@ -218,9 +241,10 @@ class PaddedModel:
         """Return the number of real tokens in this rank's part of a padded sequence."""
         from megatron.core import parallel_state
 
-        part = self._own.sequence // self._degree
+        real = self._zigzag.real_tokens if self._zigzag else self._full.sequence
+        part = self._own.sequence // (self._degree * self._full.context)
         before = parallel_state.get_tensor_model_parallel_rank() * part
-        return max(0, min(part, self._full.sequence - int(before)))
+        return max(0, min(part, real - int(before)))
 
 
 def _with_last_document(packed: Any, tokens: int) -> Any:
