@@ -1,7 +1,7 @@
 """Estimates of the work, parameters and activations of one rank on Megatron's loop. Pure.
 
 The estimates follow from the script's flags, for dense or MoE transformers. They count only
-the large matrices, and assume balanced pipeline stages. The methods take either the model's own
+the large matrices, and assume evenly spread layers. The methods take either the model's own
 `Sizes` or the padded sizes of a reduced-TP replica (`ntp.padded.padding`).
 """
 
@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from everstep.ntp.padded.padding import Sizes, padded, padded_vocabulary
-from everstep.ntp.padded.pipelines import layers_per_rank
+from everstep.ntp.padded.pipelines import layers_of_virtual_stages, layers_per_rank
 
 
 class GuestSize(NamedTuple):
@@ -58,6 +58,8 @@ class Load(NamedTuple):
     """What a layer keeps if it is recomputed."""
     swiglu: float = 0.0
     """What a layer frees if only its MLP's activation function is."""
+    work: float = 1.0
+    """The work of the busiest stage, in layers. That may be the one with the output layer."""
 
     @classmethod
     def unknown(cls, relative: float) -> Load:
@@ -186,7 +188,15 @@ class MegatronModel:
             whole_layer=size * everything,
             layer_input=size * inputs,
             swiglu=size * sizes.ffn / sizes.tensor if self.can_free_swiglu else 0.0,
+            work=max(layers, self._last_stage_work(stages, chunks)),
         )
+
+    def _last_stage_work(self, stages: int, chunks: int) -> float:
+        """Count the last stage's work in layers. Llama 3 8B's output layer is worth two."""
+        output = self._embedding(self.sizes) / self.sizes.tensor
+        layer = (self.work(self.sizes) - output) / self.layers
+        counts = layers_of_virtual_stages(self.layers, stages, chunks)
+        return sum(counts[stages - 1 :: stages]) + output / layer
 
     def _activations(self, sizes: Sizes, recomputed: tuple[str, ...]) -> float:
         """Count the elements per token that a rank keeps of an average layer.

@@ -1,9 +1,10 @@
 """The time that guests and added recomputation take on Megatron's loop. Pure.
 
 A *guest* is a group of one or more replicas that run together on fewer GPUs, without an optimizer.
-The unit of time is one microbatch in one pipeline stage of a full replica. If the job file lacks
+The unit of time is one microbatch in the busiest stage of a full replica. If the job file lacks
 the model's sizes, a guest's time follows from its TP degree alone. All times of guests include
-`MegatronRules.guest_slowdown`, which the controller measures.
+`MegatronRules.guest_slowdown`, which the controller measures. `benchmarks.guest_cost` compares the
+FLOPs and bytes with those of real guests.
 """
 
 from __future__ import annotations
@@ -20,8 +21,6 @@ from everstep.elastic.protocol.snapshots import Guest
 from everstep.ntp.padded.padding import Sizes, padded
 from everstep.ntp.padded.pipelines import fastest_chunks
 
-SENT_GRADIENT_BYTES = 4
-"""The bytes per gradient element that a guest sends. Gradients travel in float32."""
 NVLINK_BYTES = 350e9
 """The bytes per second that a GPU sends in a collective over NVLink, as NCCL does on H100s."""
 MEMORY_BYTES = 2.5e12
@@ -65,10 +64,11 @@ def pace(shape: JobShape, size: GuestSize | None, recomputed: Recomputed = NOTHI
     slowdown = rules.guest_slowdown if size else 1.0
     if (model := rules.model) is None or not (size or recomputed):
         return slowdown * shape.tensor / size.degree if size else 1.0
-    layers, usual_layers = (load_of(model, shape.stages, it).layers for it in (size, None))
-    own = _seconds(model, bool(rules.fabrics), size, recomputed.layers / layers, recomputed.swiglu)
+    load = load_of(model, shape.stages, size)
+    recomputed_share = recomputed.layers / load.layers
+    own = _seconds(model, bool(rules.fabrics), size, recomputed_share, recomputed.swiglu)
     usual = _seconds(model, bool(rules.fabrics), None)
-    return slowdown * max(1.0, own / usual) * layers / usual_layers
+    return slowdown * max(1.0, own / usual) * (load.work / load_of(model, shape.stages, None).work)
 
 
 def stall_time(shape: JobShape, size: GuestSize | None, recomputed: Recomputed) -> float:
@@ -84,22 +84,31 @@ def stall_time(shape: JobShape, size: GuestSize | None, recomputed: Recomputed) 
 
 
 def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
-    """Return the time that a guest takes to get the weights and to send its gradients.
-
-    The busier side determines it: either the guest's own ranks, or those of the `whole` full
-    replicas, which serve all `guests`.
-    """
+    """Return the time that a guest takes to get the weights and to send its gradients."""
     rules = rules_of(shape)
     if (model := rules.model) is None:
         return 0.0
-    own, owners = load_of(model, shape.stages, size).parameters, model.owners(whole)
-    gradients = own.dense * owners.dense + own.experts * owners.experts
-    of_guest = model.weight_bytes * sum(own) + SENT_GRADIENT_BYTES * gradients
-    shard = model.shard(load_of(model, shape.stages, None).parameters, whole)
-    of_whole = guests * (model.weight_bytes + SENT_GRADIENT_BYTES) * shard
+    seconds = exchanged_bytes(shape, size, whole, guests) / model.network_bytes
     tokens = shape.micro_batch_size * model.sequence / rules.context
     microbatch = tokens * _seconds(model, bool(rules.fabrics), None) / shape.stages
-    return rules.guest_slowdown * max(of_guest, of_whole) / model.network_bytes / microbatch
+    return rules.guest_slowdown * seconds / microbatch
+
+
+def exchanged_bytes(shape: JobShape, size: GuestSize, whole: int, guests: int) -> float:
+    """Return the bytes of weights and gradients that the busiest rank moves in a step.
+
+    It is either the guest's own, or one of the `whole` full replicas, which serve all `guests`.
+    """
+    model = rules_of(shape).model
+    assert model is not None
+    own = load_of(model, shape.stages, size).parameters
+    owners = model.owners(whole)
+    # Several replicas in a guest each exchange only a part, but move the rest among themselves.
+    gradients = own.dense * owners.dense + own.experts * owners.experts
+    of_guest = model.weight_bytes * sum(own) + model.gradient_bytes * gradients
+    shard = model.shard(load_of(model, shape.stages, None).parameters, whole)
+    of_whole = guests * (model.weight_bytes + model.gradient_bytes) * shard
+    return max(of_guest, of_whole)
 
 
 @lru_cache(maxsize=4096)

@@ -24,11 +24,7 @@ from typing import NamedTuple
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.activations import Schedule, peak_activations
 from everstep.elastic.planning.megatron.full_replicas import rules_of
-from everstep.elastic.planning.megatron.guest_costs import (
-    SENT_GRADIENT_BYTES,
-    interleaving_of,
-    size_of,
-)
+from everstep.elastic.planning.megatron.guest_costs import interleaving_of, size_of
 from everstep.elastic.planning.megatron_model import GuestSize, Load, load_of
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, MemoryReading, Recomputed
 from everstep.elastic.protocol.plan import Plan
@@ -289,7 +285,7 @@ def _whole_state(shape: JobShape, whole: int, guests: int) -> tuple[float, float
     if (model := rules_of(shape).model) is None:
         return 0.0, 0.0
     held = _load(shape).parameters
-    buffers = model.weight_bytes + SENT_GRADIENT_BYTES * guests if guests else 0
+    buffers = model.weight_bytes + model.gradient_bytes * guests if guests else 0
     shard = (model.optimizer_bytes + buffers) * model.shard(held, whole)
     return model.weight_bytes * sum(held), model.gradient_bytes * sum(held) + shard
 
