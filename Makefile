@@ -177,6 +177,7 @@ bench: kube-install $(PEERS)/.installed conda-setup $(MEGATRON) $(addprefix $(VE
 	$(BIN)/python -m benchmarks.reshard
 	$(BIN)/python -m benchmarks.uneven_step
 	$(BIN)/python -m benchmarks.cost_of_loss
+	$(call path) $(CONDA)/bin/python -m benchmarks.guest_cost
 	$(call path) $(CONDA)/bin/python -m benchmarks.recipes
 	$(BIN)/python -m benchmarks.expert_parallel
 	$(BIN)/python -m benchmarks.simulate
