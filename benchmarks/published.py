@@ -3,17 +3,21 @@
     python -m benchmarks.published [--seeds 20]
 
 Nothing is fitted, and results are means of 20 seeds by default. Where a publication leaves an input
-open, each plausible value gets a row. docs/simulate.md summarizes the results.
+open, each plausible value gets a row. docs/simulate.md and docs/reduced-tp.md have the results.
 
 The inputs and values of the nonuniform TP paper come from summaries of its text. Its job is a 480B
 model at TP32 x PP8 with 128 replicas of 8 sequences. Every failure takes one GPU, recoveries are
 free, and a TP group may shrink to 28 GPUs. The summaries do not say whether a value assumes repairs
-of 3 or 5 days, so both are printed. Reduced TP loses more throughput here than in the paper, for
+of 3 or 5 days, so both are printed. everstep's own loop loses more throughput than the paper, for
 two reasons:
 
-- everstep consolidates failures only within a pipeline stage, which leaves about 21 reduced
-  replicas instead of 16.
+- It consolidates failures only within a pipeline stage, which leaves about 21 reduced replicas
+  instead of 16.
 - 128 heads on 28 to 31 GPUs leave some GPUs with 5 heads instead of 4.
+
+Megatron's loop seems to beat the paper with a free batch, but only because it catches up in larger
+steps, in which the pipeline bubble weighs less. The row without those is the one to compare. Its
+guests are assumed to be as fast as the planner estimates.
 
 ResiHP's values come from that project's simulation (results/sim/cluster.md of
 Sullivan-24/ResiHP-Megatron at e5e4b95), and are not measurements. They differ for four reasons:
@@ -38,6 +42,9 @@ from rich.table import Table
 
 from benchmarks.cost_of_loss import Job
 from benchmarks.lib.common import run_main
+from everstep.elastic.planning.job_shape import JobShape
+from everstep.elastic.planning.megatron.full_replicas import rules_of
+from everstep.elastic.planning.megatron.step import Step, plan_step
 from everstep.elastic.simulation.costs import FREE
 from everstep.elastic.simulation.damage import changes
 from everstep.elastic.simulation.engine import simulate
@@ -91,6 +98,7 @@ def main() -> None:
         "Nonuniform TP, figure 3": figure_3(ntp, seeds),
         "Nonuniform TP, figure 4": figure_4(ntp, seeds),
         "Nonuniform TP, figure 6": figure_6(ntp, seeds),
+        "Figure 6 on Megatron's loop: free / exact batch": figure_6_on_megatron(ntp, seeds),
         "Nonuniform TP, figure 7": figure_7(ntp, seeds),
         "ResiHP: goodput in % on 1K, 4K, 16K and 64K GPUs": resihp(seeds),
     }.items():
@@ -111,7 +119,7 @@ def ntp_job() -> Scenario:
         "cluster": {"nodes": GPUS // 32, "devices_per_node": 32, **UNLIMITED},
         "parallel": {"tensor": 32, "pipeline": 8, "replicas": 128},
         "model": model | {"num_attention_heads": 128, "gated_linear_unit": False},
-        "train": train | {"steps": 9, "batch_tolerance": 0.5},
+        "train": train | {"steps": 9, "batch_tolerance": 0.5, "dtype": "bfloat16"},
     }
     scenario = scenario_of(RunConfig.model_validate(config), live_repairs=True)
     return replace(scenario, failures=ntp_failures(5), days=15, costs=FREE, lowest_degree=28)
@@ -170,18 +178,44 @@ def figure_4(ntp: Scenario, seeds: Sequence[int]) -> Rows:
 
 def figure_6(ntp: Scenario, seeds: Sequence[int]) -> Rows:
     """Yield the throughput that each policy loses when 0.4% of the GPUs fail."""
-    shape, other = (replace(it, batch_tolerance=0.0) for it in (ntp.shape, ntp.on_megatron))
-    exact = replace(ntp, shape=shape, other=other)
+    exact = replace(ntp, shape=replace(ntp.shape, batch_tolerance=0.0))
     # The paper gives up a whole scale-up domain, where DROP gives up a node.
     domains = replace(ntp, node=32)
     for name, published, scenario, policy in (
         ("drop replicas", "12 %", domains, Policy.DROP),
         ("everstep's loop, batch shrinks", "3 %", ntp, Policy.EVERSTEP),
         ("everstep's loop, batch kept", "", exact, Policy.EVERSTEP),
-        ("Megatron's loop, batch kept", "", exact, Policy.MEGATRON),
     ):
         kept = fmean(layout_after(scenario, policy, _lost(0.004, s)).throughput for s in seeds)
         yield name, published, f"{1 - kept:.1%}"
+
+
+def figure_6_on_megatron(ntp: Scenario, seeds: Sequence[int]) -> Rows:
+    """Yield the throughput that Megatron's loop loses, with a free and with an exact batch."""
+    job = ntp.on_megatron
+    model = rules_of(job).model
+    assert model is not None
+    # TP overlap needs sequence parallelism, and speeds up only the full replicas.
+    tuned = replace(model, tp_overlap=True, sizes=replace(model.sizes, sequence=model.sequence))
+
+    def steps(shape: JobShape, share: float) -> Iterator[Step]:
+        for seed in seeds:
+            layout = layout_after(replace(ntp, other=shape), Policy.MEGATRON, _lost(share, seed))
+            guests = [size for size, number in layout.guests for _ in range(number)]
+            yield plan_step(shape, len(layout.full_tp_replicas), guests)
+
+    for name, free, share in (
+        ("one GPU failed", job, 1 / GPUS),
+        ("0.4 %, replicas dropped", job.with_megatron(guests=None), 0.004),
+        ("0.4 %, guests beside TP overlap", job.with_megatron(model=tuned), 0.004),
+        ("0.4 %, guests", job, 0.004),
+    ):
+        exact = replace(free, batch_tolerance=0.0)
+        losses = (1 - fmean(step.throughput for step in steps(it, share)) for it in (free, exact))
+        yield name, "", " / ".join(f"{loss:.1%}" for loss in losses)
+    microbatches = job.global_batch_size // job.micro_batch_size
+    kept = fmean((1 - step.deferred / microbatches) / step.time for step in steps(job, 0.004))
+    yield "  if the batch only shrank", "3 %", f"{1 - kept:.1%}"
 
 
 def figure_7(ntp: Scenario, seeds: Sequence[int]) -> Rows:
