@@ -41,7 +41,7 @@ from everstep.trainer.selftest.gpu_check import launchers
 FLAGS = """--swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
 --untie-embeddings-and-output-weights --group-query-attention --hidden-dropout 0
 --attention-dropout 0 --bf16 --use-distributed-optimizer --sequence-parallel --micro-batch-size 1
---make-vocab-size-divisible-by 8 --train-iters 2 --lr 1e-4 --eval-iters 0 --eval-interval 100
+--make-vocab-size-divisible-by 4 --train-iters 2 --lr 1e-4 --eval-iters 0 --eval-interval 100
 --global-batch-size 2 --num-workers 0 --no-one-logger --no-gradient-accumulation-fusion"""
 
 
@@ -58,13 +58,14 @@ class Job(NamedTuple):
         """The sizes of the model, by the names of Megatron's arguments."""
         # A pipeline needs all of Llama's layers, and TP all of its heads, with 8 channels each.
         narrower, shallower = (64, 1) if self.stages > 1 else (16, 16)
+        vocabulary = 128256 // narrower // shallower
         return {
             "num_layers": 32 // shallower,
             "hidden_size": 4096 // narrower,
             "ffn_hidden_size": 14336 // narrower,
             "num_attention_heads": 512 // narrower,
             "num_query_groups": 128 // narrower,
-            "vocab_size": 128256 // narrower // shallower,
+            "vocab_size": vocabulary + -vocabulary % (4 * self.tensor),
             "seq_length": 8192 // narrower,
         }
 
@@ -104,8 +105,6 @@ def counted(job: Job, folder: Path) -> tuple[GuestSize, Cost]:
     jobs = import_module("tests.gpu.megatron_loop.counted_guests")
     lines = jobs.count(folder, job.flags, 2 * job.tensor * job.context * job.stages)
     of_guest = [line for line in lines if "guest" in line]
-    if not of_guest:
-        raise RunError(f"{job} continued without a guest.")
     healthy = max(line["flops"] for line in lines if "guest" not in line)
     flops = max(line["flops"] for line in of_guest)
     moved = max(line["bytes"] for line in of_guest)

@@ -10,6 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from everstep.trainer.selftest.commands import RunError
 from tests.gpu.megatron_loop.jobs import kill, run_job
+from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT
 from tests.gpu.stock_megatron.results import NO_TRACES
 
 SETTINGS = "megatron.damaged_replicas=guest", "health.heartbeat_timeout_seconds=120"
@@ -21,6 +22,7 @@ def count(folder, flags, gpus):
         folder,
         flags,
         gpus=gpus,
+        script=SCRIPT,
         faults=[kill(1, "forward")],
         settings=SETTINGS,
         transformer_engine=True,
@@ -28,7 +30,10 @@ def count(folder, flags, gpus):
     )
     if job.run.exit_code:
         raise RunError(f"The job exited with code {job.run.exit_code}:\n{job.run.output[-3000:]}")
-    return [json.loads(line) for line in (folder / "counts.jsonl").read_text().splitlines()]
+    lines = [json.loads(line) for line in (folder / "counts.jsonl").read_text().splitlines()]
+    if not any("guest" in line for line in lines):
+        raise RunError(f"No guest has trained: {job.entries('plan')[-1]['reason']}")
+    return lines
 
 
 class _Flops(TorchDispatchMode):

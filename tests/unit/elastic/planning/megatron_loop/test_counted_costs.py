@@ -24,12 +24,13 @@ def model_of(job):
         query_groups=given["num_query_groups"],
         ffn=given["ffn_hidden_size"],
         sequence=given["seq_length"],
+        context=job.context,
     )
     return replace(
         small_model(job.tensor, given["num_layers"]),
         sizes=sizes,
         hidden=given["hidden_size"],
-        vocabulary=given["vocab_size"] + -given["vocab_size"] % (8 * job.tensor),
+        vocabulary=given["vocab_size"],
         sequence=given["seq_length"],
         head_channels=8,
         head_parameters=projections,
