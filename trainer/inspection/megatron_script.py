@@ -35,11 +35,9 @@ from everstep.trainer.megatron_loop.adapter import (
     features,
     hooks,
     installation,
-    library,
     preloading,
     reading,
 )
-from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
 from everstep.trainer.megatron_loop.adapter.facts import absolute_path, facts_of
 from everstep.trainer.megatron_loop.adapter.library import parsed_flags
 from everstep.trainer.megatron_loop.adapter.mimo.feature import MIMO
@@ -205,7 +203,7 @@ def _after_error(
         )
     else:
         return Inconclusive(f"Reading {script.path} raised:\n{users_traceback(error)}")
-    args = parsed_flags()
+    args = found.bridge_loading or parsed_flags()
     load = _plain_load(args)
     flags = without_hooks(script, why, load)
     # The other notes are about flags that the hooks would have switched off.
@@ -235,8 +233,6 @@ def _flags(
     script: Script, args: Namespace, grids: Grids, found: reading.Findings, execs: int
 ) -> Flags:
     notes = found.notes
-    if getattr(args, "bridge", False):
-        library.use(BridgeMimo() if grids.modules else Bridge())
     if why := features.why_no_hooks():
         raise NoHooks(why)
     if grids.all and (why := MIMO.why_off()):

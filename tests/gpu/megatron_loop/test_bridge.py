@@ -138,3 +138,25 @@ def test_eversteps_loop_still_takes_a_recipe(tmp_path):
     job = run_recipe(tmp_path, EXACT, faults=[kill(2, "backward", 1)], options="--loop everstep")
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert len(job.run.steps) == 6 and len(job.entries("failure")) == 1
+
+
+OLDER_BRIDGE = f"""
+import runpy
+from megatron.bridge.training import config, setup
+
+del setup._should_load_checkpoint, config.DistributedInitConfig.eval_context_parallel_size
+config.DistributedInitConfig.__init__ = lambda self: None
+runpy.run_path("{RECIPE}", run_name="__main__")
+"""
+
+
+@pytest.mark.chaos
+def test_an_older_bridge_gets_restarts_and_is_told_the_version_that_it_needs(tmp_path):
+    (script := tmp_path / "train.py").write_text(OLDER_BRIDGE)
+    run = run_recipe(tmp_path, "checkpoint.load=None", script=script, options="--dry-run").run
+    assert run.exit_code == 0 and "Traceback" not in run.output, run.output
+    megatron = yaml.safe_load(run.output[run.output.index("#") :])["megatron"]
+    assert "use Megatron Bridge 0.7 or 0.8" in megatron["why_no_hooks"]
+    # These keep a restart from overwriting the run's checkpoints.
+    assert megatron["plain_save"] == str(tmp_path / "saved")
+    assert not megatron.get("resumes_by_itself")

@@ -174,9 +174,10 @@ def why_no_padding(args: Namespace) -> str:
 def _why_off(features: Iterable[Feature], oldest: str = "0.13") -> str:
     """Return why the first of `features` is off. Megatron has them all from version `oldest` on."""
     why = next(filter(None, map(Feature.why_off, features)), "")
-    is_bridge = isinstance(library.current(), Bridge)
-    newest = NEWEST_MEGATRON.rpartition(".")[0]
-    versions = "Megatron Bridge 0.8" if is_bridge else f"Megatron {oldest} to {newest}"
+    versions = f"Megatron {oldest} to {NEWEST_MEGATRON.rpartition('.')[0]}"
+    if isinstance(library.current(), Bridge):
+        is_basic = oldest == "0.13" and not isinstance(library.current(), BridgeMimo)
+        versions = "Megatron Bridge 0.7 or 0.8" if is_basic else "Megatron Bridge 0.8"
     return why and f"{why}; use {versions}, or restore that in your fork"
 
 

@@ -36,9 +36,12 @@ from everstep.trainer.megatron_loop.adapter import (
     hooks,
     imports,
     installation,
+    library,
     preloading,
 )
 from everstep.trainer.megatron_loop.adapter.bridge import config as bridge_config
+from everstep.trainer.megatron_loop.adapter.bridge.library import Bridge, BridgeMimo
+from everstep.trainer.megatron_loop.adapter.bridge.mimo_config import is_mimo
 from everstep.trainer.megatron_loop.adapter.facts import ranks_together
 from everstep.trainer.megatron_loop.adapter.final_flags import FinalFlags
 from everstep.trainer.megatron_loop.adapter.library import parsed_flags
@@ -87,6 +90,8 @@ class Findings:
     imports: list[snapshot.Import] = field(default_factory=list)
     error: str = ""
     """The error that stopped the script, unless Megatron has rejected its flags."""
+    bridge_loading: Namespace | None = None
+    """Where a script on Bridge saves and loads, which matters even if it gets no hooks."""
 
 
 End = Callable[[Namespace | BaseException], NoReturn]
@@ -263,7 +268,13 @@ class _Reader:
         self.end(self.final(partial(self._validate_bridge, call)))
 
     def _validate_bridge(self, call: Call) -> Namespace:
-        self.found.supplied += bridge_config.switch_off_fusions(call.arguments["cfg"])
+        config = call.arguments["cfg"]
+        self.found.bridge_loading = bridge_config.loading_flags(config)
+        library.use(BridgeMimo() if is_mimo(config) else Bridge())
+        # An older Bridge also lacks fields of the configuration, so its names are checked first.
+        if why := features.why_no_hooks():
+            raise NoHooks(why)
+        self.found.supplied += bridge_config.switch_off_fusions(config)
         # The script has got here, so what it missed does not excuse an invalid configuration.
         self.stand_ins.missed = ""
         set_world_size = partial(_set_world_size, self.script)

@@ -92,6 +92,13 @@ def final_flags(config: Any) -> Namespace:
     return flags
 
 
+def loading_flags(config: Any) -> Namespace:
+    """Return the flags that tell whether a restart would resume, from any version of Bridge."""
+    validation = getattr(config, "validation", config.train)
+    flags = dict(fields_of(config.train, validation, config.checkpoint))
+    return Namespace(**flags | _start(config))
+
+
 def switch_off_fusions(config: Any) -> list[str]:
     """Switch off the model's fusions that lack kernels, and return a note for each."""
     return installation.switch_off_fusions(getattr(config.model, "transformer", config.model))
