@@ -7,6 +7,7 @@ from pkgutil import resolve_name
 import pytest
 
 from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
+from tests.gpu.megatron_loop.test_patched_loops import copy_loop
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.gpu.stock_megatron.oracle import FOCAL
 
@@ -67,3 +68,19 @@ def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp
     steps = stock(*FLAGS, ranks=1).steps
     expected = {number: next(iter(step.losses.values())) for number, step in steps.items()}
     assert {int(number): float(loss) for number, loss in printed} == pytest.approx(expected)
+
+
+def test_a_setup_with_an_averaged_model_costs_the_hooks_until_it_is_taken_out(stock, tmp_path):
+    script = tmp_path / "train.py"
+    use_copy = "import copied_loop\nmegatron.training.pretrain = copied_loop.pretrain\n"
+    script.write_text(SCRIPT.replace("runpy.run_path", f"{use_copy}runpy.run_path"))
+    flags = *FLAGS, "--save saved --load saved --save-interval 5 --exit-interval 5"
+    copy_loop(tmp_path, average="torch.nn.Identity()")
+    first = run_job(tmp_path, *flags, gpus=1, script=script)
+    assert first.run.exit_code == 0, first.run.output
+    assert "returned (list, Identity, " in first.entries("restart")[-1]["obstacles"]["hooks"]
+    copy_loop(tmp_path, average=None)
+    fault = kill(8, "backward", heal_at_step=0)
+    second = run_job(tmp_path, *flags, gpus=1, script=script, faults=[fault])
+    assert second.entries("plan")[-1]["state_source"] == "peers", second.run.output
+    assert [line["loss"] for line in second.run.steps] == stock(*FLAGS, ranks=1).losses[5:]

@@ -21,10 +21,23 @@ def test_replaced_and_wrapped_functions_keep_the_snapshots(stock, tmp_path):
     assert len({line["samples"] for line in job.run.steps}) == 1
 
 
-def test_a_copy_of_the_loop_recovers_in_place_on_fewer_replicas(stock, tmp_path):
+def copy_loop(folder, average):
+    """Write a copy that imports Megatron's evaluation, and whose setup also returns `average`."""
     source = distribution("megatron-core").locate_file("megatron/training/training.py").read_text()
     source = source.replace("from . ", "from megatron.training ")
-    (tmp_path / "copied_loop.py").write_text(source.replace("from .", "from megatron.training."))
+    source = source.replace("from .", "from megatron.training.")
+    for old, new in (
+        ("return model, optimizer, opt", f"return model, {average}, optimizer, opt"),
+        ("optimizer, opt_param_scheduler = setup", "_, optimizer, opt_param_scheduler = setup"),
+    ):
+        assert old in source
+        source = source.replace(old, new)
+    source += "from megatron.training.training import evaluate_and_print_results\n"
+    (folder / "copied_loop.py").write_text(source)
+
+
+def test_a_copy_of_the_loop_recovers_in_place_on_fewer_replicas(stock, tmp_path):
+    copy_loop(tmp_path, average=None)
     flags = SMALL, LOCAL_LAYERS, "--hidden-dropout 0 --attention-dropout 0"
     faults = [kill(4, "backward", replica=1)]
     job = run_job(tmp_path, "like_a_framework", *flags, SAVES, script=SCRIPT, faults=faults)

@@ -69,6 +69,11 @@ def is_loops(names: dict[str, Any]) -> bool:
     return any(vars(copy) is names for copy in running)
 
 
+def is_train(function: object) -> bool:
+    """Return whether a function has the loop of `train` in its own code."""
+    return type(function) is FunctionType and _as(function, "train") is function
+
+
 def _watch(decorate: Decorator, module: ModuleType) -> None:
     plain: Any = vars(module).get("pretrain")
     if not _as(plain, "pretrain", vars(module)) or module.__name__ == Library.LOOP:

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, filterfalse
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
 
@@ -58,11 +58,16 @@ def full_name(function: object) -> str:
     return f"{getattr(function, '__module__', '')}.{getattr(function, '__name__', '')}"
 
 
-def callees(function: object) -> Iterator[Callable[..., Any]]:
-    """Yield the functions that `function` refers to, and then those that they refer to."""
+def callees(
+    function: object, stop: Callable[[object], bool] = lambda _: False
+) -> Iterator[Callable[..., Any]]:
+    """Yield the functions that `function` refers to, and then those that they refer to.
+
+    The search does not look into a function for which `stop` is true.
+    """
     seen, level = {id(function)}, [function]
     for _ in range(_DEEPEST):
-        callers, level = level, []
+        callers, level = filterfalse(stop, level), []
         for found in chain.from_iterable(map(_referents, callers)):
             if callable(found) and not issubclass(type(found), type) and id(found) not in seen:
                 seen.add(id(found))

@@ -123,7 +123,9 @@ class Patch:
         return is_megatrons and callable(function) and _patch_of(function) is None
 
     def _leads_to_hooks(self, function: object) -> bool:
-        return self in map(_patch_of, origins.callees(function))
+        # A function with a training loop is no wrapper, whatever it refers to. The search goes by
+        # names, and would take `module.train()` in Megatron's evaluation for Megatron's `train`.
+        return self in map(_patch_of, origins.callees(function, stop=copies.is_train))
 
     def _cover(self, place: tuple[object, str], *, is_megatrons: bool) -> None:
         self._assigned[place] = hooked = self.entry_to(getattr(*place), is_megatrons=is_megatrons)

@@ -3,12 +3,13 @@
 import sys
 from contextlib import ExitStack
 from importlib import import_module
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from everstep.trainer.megatron_loop.adapter import copies, hooks, imports, library
 from everstep.trainer.megatron_loop.adapter.names import Name
+from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
 
 LOOP = """
 import os as mpu
@@ -18,8 +19,14 @@ def train_step(): return __name__
 def setup_model_and_optimizer(): pass
 def training_log(iteration, grad_norm): pass
 def checkpoint_and_decide_exit(): pass
-def evaluate(forward_step_func): pass
+def evaluate(forward_step_func, model=()): [module.train() for module in model]
 """
+IMPORTS_EVALUATION = """
+import sys
+evaluate = sys.modules['megatron.loop'].evaluate
+def train(): training_log(1, 2), evaluate(0), checkpoint_and_decide_exit(); return train_step()
+"""
+OPTIMIZER = SimpleNamespace(get_loss_scale=None)
 
 
 def mark(call):
@@ -39,7 +46,8 @@ def loop(monkeypatch):
     monkeypatch.delitem(sys.modules, "megatron.training.training", raising=False)
     exec(LOOP, vars(module))
     table = {"pretrain": hooks.enter_loop, "train": mark, "train_step": mark, "evaluate": mark}
-    hooks.install([hooks.Feature("marks", permanent=table, set_up=hooks.watch_for_copies)])
+    watch = hooks.watch_for_copies
+    hooks.install([hooks.Feature("marks", permanent=table, inside=("train",), set_up=watch)])
     return module
 
 
@@ -68,6 +76,30 @@ def test_a_copy_that_assigns_itself_runs_each_hook_once_in_each_run(loop, copy_w
     for _ in range(2):
         assert loop.pretrain() == "[[own_loop]]"
         hooks.forget_script()
+
+
+@pytest.mark.parametrize("wrapper", ["", "train = lambda plain=train: plain()"])
+@pytest.mark.parametrize("name", ["train", "pretrain"])
+def test_a_copy_that_imports_the_evaluation_is_no_wrapper(loop, copy_with, name, wrapper):
+    setattr(loop, name, getattr(copy_with(IMPORTS_EVALUATION + wrapper), name))
+    assert loop.pretrain() == "[[own_loop]]"
+
+
+@pytest.mark.parametrize("decorator", ["", "@functools.wraps(plain)"])
+def test_the_hooks_stay_inside_a_copys_wrapper_of_megatrons_train(copy_with, decorator):
+    plain = "import functools, sys\nplain = sys.modules['megatron.loop'].train"
+    copy = copy_with(f"{plain}\n{decorator}\ndef train(): return plain() + '!'")
+    assert copy.pretrain() == "[[megatron.loop]]!"
+
+
+@pytest.mark.parametrize("stock", [("model", OPTIMIZER, "scheduler"), ("model", None, None)])
+@pytest.mark.parametrize("at", range(4))
+def test_a_setup_may_return_further_values_only_if_they_are_none(stock, at):
+    for further in (), (None,), (None, None):
+        assert stock_results((*stock[:at], *further, *stock[at:])) == stock
+    for further in ("average",), (None, 0), ([], {}):
+        with pytest.raises(AssertionError, match="to be None"):
+            stock_results((*stock[:at], *further, *stock[at:]))
 
 
 def test_a_namesake_gets_no_hooks(copy_with):

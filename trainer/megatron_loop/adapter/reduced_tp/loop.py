@@ -19,6 +19,7 @@ from everstep.trainer.megatron_loop.adapter.reduced_tp.metrics import Reports
 from everstep.trainer.megatron_loop.adapter.reduced_tp.steps import NEVER_REDUCED
 from everstep.trainer.megatron_loop.adapter.snapshots.state import Progress, counters
 from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
@@ -165,7 +166,7 @@ class GuestLoop:
 
     def set_up(self, call: Call) -> Any:
         built = call()
-        self._set_progress(self._listener.model_built(built[0]))
+        self._set_progress(self._listener.model_built(stock_results(built)[0]))
         return built
 
     def train(self, call: Call) -> NoReturn:

@@ -15,6 +15,7 @@ from everstep.trainer.megatron_loop.adapter import corrections, hooks, library
 from everstep.trainer.megatron_loop.adapter.snapshots import audit
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState
 from everstep.trainer.megatron_loop.adapter.steps import arguments
+from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base.errors import StateChanged
 
@@ -87,7 +88,7 @@ class MegatronLoads:
         """Restore a snapshot even if the job has no --load, and so Megatron has loaded nothing."""
         built = call()
         if self._restore is not None and self._restored is None:
-            self._restored = TrainingState(*built)
+            self._restored = TrainingState(*stock_results(built))
             self._restore(self._restored)
         return built
 

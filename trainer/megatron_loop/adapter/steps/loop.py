@@ -22,6 +22,7 @@ from everstep.trainer.megatron_loop.adapter.snapshots.external_loaders import wa
 from everstep.trainer.megatron_loop.adapter.snapshots.state import TrainingState, counters
 from everstep.trainer.megatron_loop.adapter.steps.order import StepOrder, why_not_followed
 from everstep.trainer.megatron_loop.adapter.steps.schedules import ScheduleLookup
+from everstep.trainer.megatron_loop.adapter.steps.setup_results import stock_results
 from everstep.trainer.megatron_loop.adapter.steps.tokens import tokens_of
 from everstep.trainer.megatron_loop.adapter.wrapping import Call
 from everstep.trainer.megatron_loop.base import sigterm
@@ -354,7 +355,7 @@ class MegatronLoop(TrainingLoop):
 
     def set_up(self, call: Call) -> Any:
         built = call()
-        self._state = state = TrainingState(*built)
+        self._state = state = TrainingState(*stock_results(built))
         state.iteration = counters().iteration
         state.flops = counters().num_floating_point_operations_so_far
         self._listener.model_built(state)
