@@ -54,6 +54,7 @@ def test_manual_has_the_planned_guest_and_its_gain(model, tensor, stages, gpus, 
     assert " | ".join(cells) in PAGE
 
 
+@pytest.mark.chaos
 def test_manual_has_the_losses_of_the_papers_job():
     first, *table, shrinking = (ours for *_, ours in figure_6_on_megatron(ntp_job(), range(20)))
     text = " ".join(PAGE.split())
