@@ -60,6 +60,7 @@ def _checks() -> dict[str, Check]:
         ),
         "Megatron's loop, guest": megatron_loop.reduced_tp,
         "guest with delayed scaling": partial(megatron_loop.reduced_tp, fp8=True),
+        "guest with context parallelism": megatron_loop.context_parallel,
         "Megatron's loop, fewer pipeline stages": megatron_loop.fewer_stages,
         "snapshot buffers": snapshot_buffers.pinning,
         "NVLink domain": nvlink.domains,

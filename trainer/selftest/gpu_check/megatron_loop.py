@@ -112,7 +112,22 @@ def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) ->
         name = "reduced-tp" + "-graphs" * has_graphs + "-fp8" * fp8
         report = _verify(session, name, flags, shrinks_from=2 * tensor)
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
-        yield from _memory_forecasts(report)
+        yield from _forecasts(report)
+
+
+def context_parallel(session: Session) -> Iterator[Row]:
+    """Compare a job with CP2 with torchrun, after one of its two replicas has gone to TP1."""
+    if not launchers.has_megatron_training():
+        yield needs(launchers.NEEDED, remedies.MEGATRON)
+    elif len(session.machine.cards) < 8:
+        yield needs("eight GPUs", remedies.MORE_GPUS)
+    elif not launchers.has_engine():
+        yield needs("Transformer Engine", remedies.ENGINE)
+    else:
+        layout = "--tensor-model-parallel-size 2 --sequence-parallel --context-parallel-size 2"
+        report = _verify(session, "context-parallel", f"{NO_DROPOUT} {layout}", shrinks_from=8)
+        yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
+        yield from _forecasts(report)
 
 
 def fewer_stages(session: Session) -> Iterator[Row]:
@@ -128,20 +143,26 @@ def fewer_stages(session: Session) -> Iterator[Row]:
         --num-layers {2 * stages} --num-layers-per-virtual-pipeline-stage 1"""
         report = _verify(session, "fewer-stages", flags, shrinks_from=2 * stages)
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
-        yield from _memory_forecasts(report)
+        yield from _forecasts(report)
 
 
-def _memory_forecasts(report: Report) -> Iterator[Row]:
-    """Compare the full replicas' peak after the loss of a GPU with what the planner expected."""
+def _forecasts(report: Report) -> Iterator[Row]:
+    """Compare the step time and the full replicas' peak after the loss of a GPU with the plan."""
     shrunk = "in-place" if Path(report.run_dir, "in-place").exists() else "kill"
     folders = {Trial.FEWER_REPLICAS: shrunk, Trial.REDUCED_TP: "reduced-tp"}
+    healthy = next(row.step_seconds for row in report.rows if row.trial is Trial.NO_FAILURE)
     for row in report.rows:
-        if row.trial in folders and row.peak_memory_bytes:
-            journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
-            *_, plan = (entry for entry in journal if isinstance(entry, PlanEntry))
-            if isinstance(plan.expected_peak_bytes, int):
-                ratio = row.peak_memory_bytes / plan.expected_peak_bytes
-                yield measured(f"{TITLES[row.trial]}: peak memory relative to the plan", ratio)
+        if row.trial not in folders or not row.peak_memory_bytes:
+            continue
+        title = TITLES[row.trial]
+        journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
+        *_, plan = (entry for entry in journal if isinstance(entry, PlanEntry))
+        if healthy and row.step_seconds and plan.throughput:
+            yield measured(f"{title}: step time, ms", 1e3 * row.step_seconds)
+            yield measured(f"{title}: forecast step time, ms", 1e3 * healthy / plan.throughput)
+        if isinstance(plan.expected_peak_bytes, int):
+            ratio = row.peak_memory_bytes / plan.expected_peak_bytes
+            yield measured(f"{title}: peak memory relative to the plan", ratio)
 
 
 def delayed_fp8(session: Session) -> Iterator[Row]:

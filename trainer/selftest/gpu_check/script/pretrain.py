@@ -159,6 +159,16 @@ def _datasets(sizes: list[int], vp_stage: int | None = None) -> tuple[Strides, N
     return Strides(sizes[0]), None, None
 
 
+def _on_this_cp_rank(sequences: Tensor) -> Tensor:
+    """Return an early chunk of each sequence and the matching late one, as Megatron's CP does."""
+    size = parallel_state.get_context_parallel_world_size()
+    if size == 1:
+        return sequences
+    rank = parallel_state.get_context_parallel_rank()
+    chunks = sequences.chunk(2 * size, dim=1)
+    return torch.cat([chunks[rank], chunks[-1 - rank]], dim=1)
+
+
 def _loss(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
     loss, tokens = losses.float().sum(), torch.ones_like(losses, dtype=torch.int).sum().int()
     return loss, tokens, {"lm loss": torch.stack([loss.detach(), tokens])}
@@ -181,6 +191,7 @@ def main() -> None:
         text = next(iterator).cuda(non_blocking=True)
         tokens, labels = text[:, :-1].contiguous(), text[:, 1:].contiguous()
         positions = torch.arange(tokens.shape[1], device=text.device).expand_as(tokens)
+        tokens, positions, labels = map(_on_this_cp_rank, (tokens, positions, labels))
         return model(tokens, positions, None, labels=labels), _loss
 
     _work_around_megatron()
