@@ -90,6 +90,7 @@ def transfer_time(shape: JobShape, size: GuestSize, whole: int, guests: int) -> 
         return 0.0
     seconds = exchanged_bytes(shape, size, whole, guests) / model.network_bytes
     tokens = shape.micro_batch_size * model.sequence / rules.context
+    # The sustained FLOP/s are a mean of all GPUs, so they include the wait for the busiest stage.
     microbatch = tokens * _seconds(model, bool(rules.fabrics), None) / shape.stages
     return rules.guest_slowdown * seconds / microbatch
 

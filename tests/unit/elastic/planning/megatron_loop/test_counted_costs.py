@@ -11,6 +11,9 @@ from everstep.elastic.planning.megatron_model import GuestSize
 from everstep.ntp.padded.padding import Sizes
 
 COUNTED = {
+    "tp8": (GuestSize(1, 7, 1), Cost(1.489, 1.944e6)),
+    "tp4-bf16-gradients": (GuestSize(1, 3, 1), Cost(1.469, 2.749e6)),
+    "tp4-cp2": (GuestSize(2, 3, 1), Cost(1.461, 4.113e6)),
     "pp4": (GuestSize(1, 1, 3), Cost(1.205, 4.294e6)),
 }
 
@@ -41,7 +44,7 @@ def model_of(job):
     )
 
 
-@pytest.mark.parametrize("name", COUNTED)
+@pytest.mark.parametrize("name", JOBS)
 def test_estimated_flops_and_bytes_are_close_to_the_counts(name):
     job = JOBS[name]
     guest, count = COUNTED[name]
