@@ -50,7 +50,7 @@ def test_gpu_check_finds_the_bits_of_torchrun(tmp_path):
     ):
         assert rows[f"{trial}: trains as under torchrun"]["verdict"] == "holds"
     assert rows["peak memory relative to torchrun"]["verdict"] == "holds"
-    assert rows["reduced TP: step time, ms"]["figure"] > 0
+    assert rows["reduced TP: time of one step, ms"]["figure"] > 0
     assert rows["reduced TP: forecast step time, ms"]["figure"] > 0
 
 

@@ -152,15 +152,15 @@ def _forecasts(report: Report) -> Iterator[Row]:
     folders = {Trial.FEWER_REPLICAS: shrunk, Trial.REDUCED_TP: "reduced-tp"}
     healthy = next(row.step_seconds for row in report.rows if row.trial is Trial.NO_FAILURE)
     for row in report.rows:
-        if row.trial not in folders or not row.peak_memory_bytes:
+        if row.trial not in folders or not (row.step_seconds or row.peak_memory_bytes):
             continue
         title = TITLES[row.trial]
         journal = read_journal(Path(report.run_dir, folders[row.trial], "run"))
         *_, plan = (entry for entry in journal if isinstance(entry, PlanEntry))
         if healthy and row.step_seconds and plan.throughput:
-            yield measured(f"{title}: step time, ms", 1e3 * row.step_seconds)
+            yield measured(f"{title}: time of one step, ms", 1e3 * row.step_seconds)
             yield measured(f"{title}: forecast step time, ms", 1e3 * healthy / plan.throughput)
-        if isinstance(plan.expected_peak_bytes, int):
+        if row.peak_memory_bytes and isinstance(plan.expected_peak_bytes, int):
             ratio = row.peak_memory_bytes / plan.expected_peak_bytes
             yield measured(f"{title}: peak memory relative to the plan", ratio)
 
