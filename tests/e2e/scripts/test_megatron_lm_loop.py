@@ -80,6 +80,14 @@ def test_a_dry_run_says_what_a_lost_gpu_costs_and_what_forbids_a_guest(tmp_path)
     assert job["megatron"]["guests"]["degrees"] == [1, 2, 4]
 
 
+def test_a_dry_run_names_the_cp_flag_that_rules_out_a_degree(tmp_path):
+    options = "--nnodes 2 --nproc-per-node 8 --set megatron.damaged_replicas=guest"
+    flags = "--tensor-model-parallel-size 4 --context-parallel-size 2 --cp-comm-type all_gather"
+    job, output = dry_run(tmp_path, options, STEPS, flags)
+    assert job["megatron"]["guests"]["degrees"] == [1, 2, 4]
+    assert "--cp-comm-type is all_gather" in output
+
+
 def test_a_setting_of_eversteps_loop_gets_that_loop(tmp_path):
     job, output = dry_run(tmp_path, "--set train.dtype=float64", STEPS)
     assert "loop" not in job["script"] and "does not take --set train.dtype" in output

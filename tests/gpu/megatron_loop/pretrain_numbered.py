@@ -6,6 +6,7 @@ Samples have unequally many masked tokens, so a wrong weight shows in the loss.
 import json
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 
 import torch
 from megatron.core import mpu, package_info
@@ -15,6 +16,8 @@ from megatron.core.models.gpt.gpt_layer_specs import get_gpt_decoder_block_spec
 from megatron.core.packed_seq_params import PackedSeqParams
 from megatron.training import argument_utils, arguments, get_args, global_vars, pretrain, training
 from megatron.training.utils import average_losses_across_data_parallel_group
+
+PER_TOKEN = "tokens", "position_ids", "labels", "loss_mask"
 
 
 class Numbered(torch.utils.data.Dataset):
@@ -73,12 +76,29 @@ def write_down(numbers):
 
 
 def documents_of(batch):
-    """The microbatch as one packed sequence. Each sample has two documents."""
-    length = get_args().seq_length
-    lengths = [n for first in (batch["number"] % 7 + 2).tolist() for n in (first, length - first)]
+    """Pack the microbatch into one sequence. Each sample has two documents.
+
+    Returns this rank's part of it, and its PackedSeqParams.
+    """
+    length, context = get_args().seq_length, mpu.get_context_parallel_world_size()
+    firsts = (batch["number"] % 7 + 2) * (2 * context if context > 1 else 1)
+    lengths = [n for first in firsts.tolist() for n in (first, length - first)]
     ends = torch.tensor([0, *lengths]).cumsum(0).int().cuda()
-    positions = torch.cat([torch.arange(each) for each in lengths])[None].cuda()
-    return positions, PackedSeqParams("thd", ends, ends, max_seqlen_q=length, max_seqlen_kv=length)
+    batch = batch | {"position_ids": torch.cat([torch.arange(each) for each in lengths])}
+    documents = (batch[key].reshape(1, -1).split(lengths, dim=1) for key in PER_TOKEN)
+    own = [torch.cat([*map(own_tokens, each)], dim=1) for each in documents]
+    return own, PackedSeqParams("thd", ends, ends, max_seqlen_q=length, max_seqlen_kv=length)
+
+
+def allow_float32_ring_attention():
+    """Make Transformer Engine's checks take float32 for float16.
+
+    Its ring attention needs fused kernels, and only the emulator's also work in float32.
+    """
+    from transformer_engine.pytorch.attention.dot_product_attention import backends, utils
+
+    backends.torch = utils.torch = ModuleType("torch")
+    vars(utils.torch).update(vars(torch), float16=torch.float32)
 
 
 def freeze(chunks):
@@ -90,17 +110,14 @@ def freeze(chunks):
 def forward_step(iterator, model, return_schedule_plan=False):
     batch = next(iterator)
     write_down(batch["number"].tolist())
-    tokens, positions, labels, mask = (
-        own_tokens(batch[key]) for key in ("tokens", "position_ids", "labels", "loss_mask")
-    )
+    tokens, positions, labels, mask = (own_tokens(batch[key]) for key in PER_TOKEN)
     if get_args().count_lengths:
         length = int(batch["loss_mask"].sum())
         training.update_seqlen_stats_from_cu_seqlens(torch.tensor([0, length]))
     forward = model.build_schedule_plan if return_schedule_plan else model
     more = {}
     if get_args().documents:
-        positions, more["packed_seq_params"] = documents_of(batch)
-        tokens, labels, mask = (each.reshape(1, -1) for each in (tokens, labels, mask))
+        (tokens, positions, labels, mask), more["packed_seq_params"] = documents_of(batch)
     output = forward(tokens, positions, None, labels=labels, loss_mask=mask, **more)
     return output, partial(loss_function, mask)
 
@@ -147,6 +164,8 @@ def pretrain_from_flags(**parsing):
 
 def pretrain_from_config(**parsing):
     args = arguments.parse_and_validate_args(**parsing)
+    if args.context_parallel_size > 1 and args.params_dtype == torch.float32:
+        allow_float32_ring_attention()
     model = argument_utils.gpt_config_from_args(args)
     config = argument_utils.pretrain_cfg_container_from_args(args, model)
     if args.freeze:

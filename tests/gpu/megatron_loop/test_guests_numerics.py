@@ -49,15 +49,13 @@ class Case(NamedTuple):
     tolerance: float = 1e-5
 
 
-QUICK = {
+CASES = {
     "copied keys, per-token loss, habits of forks": Case(
         f"{TP3} {LLAMA} {BUCKETS} --calculate-per-token-loss --clip-grad 0.1 {HABITS}",
         6,
         [3, 2],
         script=FORKED,
     ),
-}
-SLOW = {
     "biases, logits, no distributed optimizer": Case(
         f"{TP3} {LOCAL_LAYERS} --global-batch-size 9 --habit=gathered_logits "
         "--habit=clipped_values",
@@ -120,11 +118,8 @@ def operations(log):
     return float(re.findall(r"floating point operations: (\S+)", log)[-1])
 
 
-@pytest.mark.parametrize(
-    "case",
-    [pytest.param(case, id=name) for name, case in QUICK.items()]
-    + [pytest.param(case, id=name, marks=pytest.mark.chaos) for name, case in SLOW.items()],
-)
+@pytest.mark.chaos
+@pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
 def test_a_guest_computes_what_stock_megatron_does(stock, tmp_path, case):
     has_schedule = "--step-batch-size-schedule" in case.flags
     flags = (SHORT.replace("--global-batch-size 8", "") if has_schedule else SHORT, case.flags)

@@ -1,12 +1,17 @@
 """No loss and no norm of a guest counts its padding."""
 
+from types import SimpleNamespace
+from unittest.mock import Mock
+
 import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
 from everstep.ntp.layout.boxes import Box
+from everstep.ntp.padded import padding
 from everstep.ntp.padded.guest_routes import Block
 from everstep.trainer.megatron_loop.adapter.reduced_tp.logits import PaddedLogits
+from everstep.trainer.megatron_loop.adapter.reduced_tp.model import PaddedModel
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 from everstep.trainer.megatron_loop.reduced_tp.guest_rendezvous import resized_norm
 
@@ -72,3 +77,25 @@ def test_a_norm_over_padded_heads_is_found():
     full = [blocks(linear_fc1=42, q_layernorm=24)]
     assert resized_norm(blocks(linear_fc1=44, q_layernorm=24), full) == ""
     assert resized_norm(blocks(linear_fc1=44, q_layernorm=32), full) == "q_layernorm"
+
+
+def forward_at_tp2(**given):
+    """Run a padded MoE model that returns its labels. Returns its inputs and its output."""
+    model = PaddedModel(2, guest=None, vocabulary=None)
+    model._full = padding.Sizes(3, heads=3, query_groups=3, ffn=42, sequence=15, experts=4)
+    model._own = padding.padded(model._full, 2)
+    model._args = SimpleNamespace(micro_batch_size=2)
+    given["self"] = SimpleNamespace(post_process=True)
+    return given, model.forward(Mock(arguments=given, side_effect=lambda: given["labels"]))
+
+
+def test_the_padding_of_a_sequence_is_masked_and_hidden_from_the_script():
+    labels = torch.arange(30).view(2, 15)
+    inputs, output = forward_at_tp2(labels=labels)
+    assert inputs["loss_mask"].tolist() == [[1] * 15 + [0]] * 2
+    assert torch.equal(output, labels)
+
+
+def test_routers_get_no_padded_pack_of_several_samples():
+    with pytest.raises(GuestUnfit, match="routers would not find the padding"):
+        forward_at_tp2(labels=torch.arange(30)[None], packed_seq_params=object())

@@ -39,6 +39,8 @@ class Zigzag:
 
     def to_model(self, tensor: Tensor) -> Tensor:
         """Trade the script's [batch, token] input for this rank's real tokens in the model."""
+        # A script may leave an input on the CPU that the model never reads, such as the positions.
+        tensor = tensor.to(self._in_script.by_peer.device)
         return self._move(tensor, self._in_script, self._in_model)
 
     def to_script(self, tensor: Tensor) -> Tensor:
@@ -50,6 +52,7 @@ class Zigzag:
 
         sent = tensor.transpose(0, 1).index_select(0, source.by_peer)
         received: Tensor = all_to_all(self._group, sent, target.counts, source.counts)
+        del sent  # Logits are large.
         return received.transpose(0, 1).index_select(1, target.by_position)
 
 
