@@ -31,12 +31,14 @@ class CommandWatch:
     def __init__(
         self, stopped_seconds: float, silent_seconds: float, tick_seconds: float, now: float
     ) -> None:
-        self._stopped_seconds, self._silent_seconds = stopped_seconds, silent_seconds
+        self._stopped_seconds = stopped_seconds
+        self._silent_seconds = silent_seconds
         self._interval = min(stopped_seconds, silent_seconds) / 5
         self._longest_gap = self._interval + tick_seconds
         self._looked_at = now
         self._stopped_for: dict[StoppedProcess, float] = {}
-        self._written, self._silent_for = -1, 0.0
+        self._written = -1
+        self._silent_for = 0.0
         self._signs = Signs()
 
     def is_due(self, now: float) -> bool:
@@ -45,11 +47,14 @@ class CommandWatch:
 
     def look(self, now: float, written: int, stopped: Iterable[StoppedProcess]) -> Signs | None:
         """Return the signs of a hang if they have changed. `written` counts the output's bytes."""
-        passed, before = min(now - self._looked_at, self._longest_gap), self._stopped_for
+        passed = min(now - self._looked_at, self._longest_gap)
+        before = self._stopped_for
         self._stopped_for = {it: before[it] + passed if it in before else 0.0 for it in stopped}
         self._silent_for = self._silent_for + passed if written == self._written else 0.0
-        self._looked_at, self._written = now, written
+        self._looked_at = now
+        self._written = written
         late = (it.pid for it, took in self._stopped_for.items() if took >= self._stopped_seconds)
         signs = Signs(self._silent_for >= self._silent_seconds, min(late, default=None))
-        has_changed, self._signs = signs != self._signs, signs
+        has_changed = signs != self._signs
+        self._signs = signs
         return signs if has_changed else None

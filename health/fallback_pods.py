@@ -58,7 +58,8 @@ def changes(pods: Sequence[Pod], resource: str, min_gpus: int) -> Iterator[Creat
 
 def manifest(pending: Pod, resource: str, gpus: int) -> dict[str, Any]:
     """Return a copy of a Pending pod that asks for `gpus` GPUs, and has the same node number."""
-    metadata, spec = pending.metadata, msgspec.json.decode(pending.spec)
+    metadata = pending.metadata
+    spec = msgspec.json.decode(pending.spec)
     for amounts in _amounts(spec, resource):
         amounts[resource] = str(min(gpus, int(amounts[resource])))
     owner = {"apiVersion": "v1", "kind": "Pod", "name": metadata.name, "uid": metadata.uid}

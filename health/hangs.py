@@ -293,7 +293,8 @@ def _compare_groups(ranks: Sequence[StackSnapshot]) -> tuple[set[DeviceId], dict
     lagging: dict[DeviceId, str] = {}
     for group, members in _groups(ranks):
         counts = [member.begun[group] for member in members]
-        fewest, most = min(counts), max(counts)
+        fewest = min(counts)
+        most = max(counts)
         first = members[counts.index(most)]
         for member, count in zip(members, counts, strict=True):
             if count > fewest:

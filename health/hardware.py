@@ -266,7 +266,8 @@ class HardwareHealth:
                 errors[waiting.message.code][waiting.message.device] = waiting
         together = {code for code, on in errors.items() if self._are_most(on)}
         for waiting in due:
-            message, rule = waiting.message, waiting.rule
+            message = waiting.message
+            rule = waiting.rule
             if rule.scope is not Scope.WORKLOAD or message.code not in together:
                 yield self._sign_of(message, rule, now)
             elif message.code in errors:
@@ -321,7 +322,8 @@ class HardwareHealth:
         evidence: str,
         now: float,
     ) -> _Sign:
-        severity, scope = rule.severity, rule.scope
+        severity = rule.severity
+        scope = rule.scope
         if scope is Scope.WORKLOAD:
             scope = Scope.PROCESS
         if device is not None and device in self._devices:

@@ -80,11 +80,13 @@ class KernelLines:
 
 
 def _xid(code: int, device: DeviceId, text: str, is_old: bool) -> Message:
-    section, number = Section.XID, code
+    section = Section.XID
+    number = code
     actions = _ACTION.findall(text)
     if code == RECOVERY_ACTION_CHANGED and actions:
         # The line has the previous action first, and then the current one.
-        section, number = Section.RECOVERY_ACTION, int(actions[-1], 16)
+        section = Section.RECOVERY_ACTION
+        number = int(actions[-1], 16)
     link = _LINK.search(text)
     return Message(
         section,

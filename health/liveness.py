@@ -304,7 +304,8 @@ class Liveness:
         """
         if isinstance(signal, NotReady):
             return None
-        known, is_stuck = self._stack_snapshot(), isinstance(signal, NoProgress)
+        known = self._stack_snapshot()
+        is_stuck = isinstance(signal, NoProgress)
         own = tuple(snapshot for snapshot in known if snapshot.device == signal.device and is_stuck)
         waiting = (snapshot for snapshot in known if snapshot.wait or snapshot.is_waiting)
         others = tuple(snapshot for snapshot in waiting if snapshot.device != signal.device)
@@ -374,7 +375,8 @@ class Liveness:
 
     def _silence(self, device: DeviceId, worker: _Worker) -> Signal | None:
         """Return a hang signal if a worker has been stopped or without heartbeats for too long."""
-        settings, incarnation = self._settings, worker.incarnation
+        settings = self._settings
+        incarnation = worker.incarnation
         silent = self._attention - max(worker.heard_at, worker.held_at)
         if worker.stopped_since is not None:
             stopped = self._attention - worker.stopped_since
@@ -408,7 +410,8 @@ class Liveness:
 
     def _stall(self, worker: _Worker, newest: Heartbeat) -> Stalled | None:
         """Return this worker's stall report if it has waited too long, else None."""
-        current, waiting = newest.current, newest.waiting_seconds
+        current = newest.current
+        waiting = newest.waiting_seconds
         # A silent worker may have continued since, and its silence has a separate timeout.
         silent = self._attention - worker.heard_at > overdue_seconds(self._settings)
         if waiting is None or silent or self._attention < worker.excused_until:
@@ -421,7 +424,8 @@ class Liveness:
         if deadline is None and wait and wait.limit_seconds and waiting > 0.8 * wait.limit_seconds:
             # After the backend's timeout, the missing worker could not be identified anymore.
             deadline = Deadline(0.8 * wait.limit_seconds, "shortly before the collective's timeout")
-        is_tentative, exceeded = deadline is None, 0.0
+        is_tentative = deadline is None
+        exceeded = 0.0
         if 0 < newest.timeout_seconds < waiting and waiting > self._settings.progress_floor_seconds:
             exceeded = newest.stack_snapshot.exceeded_timeout if newest.stack_snapshot else 0.0
             basis = "the timeout of its process group, as from --distributed-timeout-minutes"

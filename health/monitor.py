@@ -177,17 +177,21 @@ class Monitor:
             watched.since = began
             self._reading = watched
         signals: list[HardwareSignal] = []
-        state, reason, pause = ProbeState.HEALTHY, "", watched.probe.seconds
+        state = ProbeState.HEALTHY
+        reason = ""
+        pause = watched.probe.seconds
         try:
             # Signals that the probe yields before it fails still count.
             for signal in watched.probe.read(began):
                 signals.append(signal)
         except ProbeAbsent as error:
-            state, reason = ProbeState.ABSENT, str(error)
+            state = ProbeState.ABSENT
+            reason = str(error)
             pause = max(pause, RETRY_SECONDS)
         except Exception as error:
             # An exception from a driver or a user's check says nothing about the devices.
-            state, reason = ProbeState.FAILING, gist(str(error)) or type(error).__name__
+            state = ProbeState.FAILING
+            reason = gist(str(error)) or type(error).__name__
             pause = max(pause, RETRY_SECONDS)
         watched.due = self._clock() + pause
         with self._lock:

@@ -103,7 +103,8 @@ def progress_deadline(settings: LivenessSettings, durations: Collection[float]) 
             settings.progress_initial_seconds, "initial value, no duration measured yet"
         )
     longest = max(durations)
-    factor, last = f"{settings.progress_factor:g}", counted(len(durations), "duration")
+    factor = f"{settings.progress_factor:g}"
+    last = counted(len(durations), "duration")
     basis = f"{factor} x {duration(longest)}, the longest of the last {last}"
     learned = settings.progress_factor * longest
     if learned < settings.progress_floor_seconds:

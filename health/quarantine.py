@@ -85,7 +85,8 @@ class Quarantine:
         times = "once" if failures == 1 else f"{failures} times"
         if known.release_at is None or now >= known.release_at:
             return f"{device} failed {times}, which is forgotten after {window} without a failure"
-        length, left = self._length(known.relapses), known.release_at - now
+        length = self._length(known.relapses)
+        left = known.release_at - now
         return (
             f"{device} failed {times} without staying healthy for {window} in between, so it is "
             f"quarantined for {duration(length)} ({duration(left)} left)"

@@ -34,7 +34,8 @@ changed so much that a few steps prove it."""
 QUICK, LEARNED, WINDOW, LONG = 3, 8, 16, 64
 """Numbers of steps. A device's baseline is learned from LEARNED steps, and the other three are the
 lengths of the windows in which a slowdown is looked for."""
-ERRORS, MOST_SPREAD = 4.0, log(1.5)
+ERRORS = 4.0
+MOST_SPREAD = log(1.5)
 DRIFT = 0.001
 """The amount per step by which a device's baseline moves toward its observed log slowdown."""
 
@@ -106,7 +107,8 @@ class Stragglers:
         for device, known, level in levels:
             known.levels.append(level)
             if (found := _judge(known, scatter, spread)) is not None:
-                known.believed, known.recent = found, 0.0
+                known.believed = found
+                known.recent = 0.0
                 self.slow[device] = exp(found)
                 if not found:
                     del self.slow[device]
@@ -147,7 +149,8 @@ class Stragglers:
 
 def _judge(known: _Device, scatter: float, spread: float) -> float | None:
     """Return a new estimate of a device's log slowdown, or None if the estimate stays the same."""
-    levels, excused = known.levels, 2 * scatter
+    levels = known.levels
+    excused = 2 * scatter
     if known.offset is None and len(levels) >= LEARNED:
         known.offset = median(levels) - known.believed
     if known.has_peers:

@@ -41,7 +41,8 @@ class ThrottleReasons:
         for signal in signals:
             if not isinstance(signal, Reading) or signal.device is None:
                 continue
-            key, reason = (signal.device, signal.name, signal.part), ""
+            key = (signal.device, signal.name, signal.part)
+            reason = ""
             if signal.name in RISING and signal.value > self._values.get(key, signal.value):
                 reason = RISING[signal.name]
             elif signal.name in BEYOND:

@@ -50,7 +50,8 @@ class Trend:
             self._window = now, value
             return None
         began, first = self._window
-        rise, seconds = value - first, now - began
+        rise = value - first
+        seconds = now - began
         if rise >= most:
             self._window = now, value
             self._windows += 1

@@ -141,7 +141,8 @@ class Agent:
         self._make_snapshots = make_snapshots
         Threads().submit(_storage_faults(spec).start, spec.faults)
         self._asked_to_leave = asyncio.Event()
-        self._must_exit, self._leader_is_alive = asyncio.Event(), asyncio.Event()
+        self._must_exit = asyncio.Event()
+        self._leader_is_alive = asyncio.Event()
         self._snapshots: SnapshotKeeper | None = None
         self._life: _Life | None = None
         self._backoff = Backoff()
@@ -153,7 +154,8 @@ class Agent:
 
     def stats(self) -> AgentStats:
         """Return the agent's current statistics. Any thread may call this method."""
-        node, life = self._spec.node, self._life
+        node = self._spec.node
+        life = self._life
         if life is None or life.lease is None:
             empty = dict.fromkeys(self._spec.devices, DeviceState.EMPTY)
             return AgentStats(node, None, empty, dict(self._failures), 0.0)
@@ -376,7 +378,9 @@ class _Life:
         register again. `hardware` is the hardware's health as of the previous registration. All
         workers are dead when this call ends, however it ends.
         """
-        store, spec, self._leader_is_alive = self._store, self._spec, leader_is_alive
+        store = self._store
+        spec = self._spec
+        self._leader_is_alive = leader_is_alive
         self.machine = AgentMachine(
             spec.node,
             await _next_life(store, spec.job, spec.node),

@@ -207,7 +207,9 @@ class NodeDevices:
         device = self.by_id[member.device]
         assert device.worker is not None
         device.worker.ready = True
-        device.failed_spawns, device.is_on_trial, device.held_by = 0, False, None
+        device.failed_spawns = 0
+        device.is_on_trial = False
+        device.held_by = None
         device.retry_seconds = 0.0
 
     def kill(self, member: Member, signal: Signal) -> list[Effect]:
@@ -222,7 +224,8 @@ class NodeDevices:
     def worker_ended(self, event: events.WorkerEnded) -> tuple[Failed | None, list[Effect]]:
         """Return the report of a worker's failure, if it is news, and the actions to replace it."""
         member = event.member
-        worker, device = self.worker(member), self.by_id[member.device]
+        worker = self.worker(member)
+        device = self.by_id[member.device]
         assert worker is not None, f"{member} ended twice"
         device.worker = None
         fired = worker.fault
@@ -388,7 +391,8 @@ class NodeDevices:
         If the fault imitates a hardware error, the hardware probes are told to report it.
         """
         self._may_fire -= {fired.fault}
-        fault, device = self._faults[fired.fault], self.by_id[member.device]
+        fault = self._faults[fired.fault]
+        device = self.by_id[member.device]
         assert device.worker is not None
         if fault.fails_worker:
             device.worker.fault = fired
@@ -443,6 +447,8 @@ class NodeDevices:
         for id, device in self.by_id.items():
             if not (has_node if self._has_real_error(id) else device.held_by == fault):
                 continue
-            device.held_by, device.heals_at, device.is_out = None, None, False
+            device.held_by = None
+            device.heals_at = None
+            device.is_out = False
             effects += self._readmit(id)
         return effects

@@ -119,7 +119,9 @@ class NodeHardware:
             self._claim.close()
 
     def _probes(self) -> tuple[HardwareProbe, ...]:
-        spec, names, root = self._spec, self._names, self._root
+        spec = self._spec
+        names = self._names
+        root = self._root
         health = spec.health
         seconds = health.probe_seconds
         disks = [spec.logs, *([Path(spec.checkpoints)] if spec.checkpoints is not None else [])]

@@ -248,7 +248,8 @@ class NodeProcesses:
 
     def spawn(self, member: Member, faults: Collection[int], *, thorough: bool) -> None:
         """Request the process of the worker `member`, in which the injected `faults` may fire."""
-        device, spec = member.device, self._spec
+        device = member.device
+        spec = self._spec
         log = spec.logs / member.log_name
         worker = WorkerSpec(
             member=member,
@@ -349,7 +350,8 @@ class NodeProcesses:
 
     def _begin(self, process: _Process, worker: WorkerSpec) -> None:
         """Start the worker in its newly forked process, or report that the fork failed."""
-        member, connection = process.member, process.connection
+        member = process.member
+        connection = process.connection
         loop = asyncio.get_running_loop()
         loop.remove_reader(connection.fileno())
         try:
@@ -387,7 +389,8 @@ class NodeProcesses:
 
     def _ended(self, process: _Process) -> None:
         """Kill the rest of a dead worker's process group, and deliver the worker's exit."""
-        member, child = process.member, process.child
+        member = process.member
+        child = process.child
         assert child is not None, f"{member} was not forked"
         loop = asyncio.get_running_loop()
         loop.remove_reader(child.sentinel)

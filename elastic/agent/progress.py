@@ -103,10 +103,13 @@ class PendingProgress:
         """Remove and return all pending reports as one message, or None if there are none."""
         if self.is_empty:
             return None
-        reports, statuses = tuple(self._reports), tuple(self._statuses.values())
+        reports = tuple(self._reports)
+        statuses = tuple(self._statuses.values())
         if thins:
-            reports, statuses = thinned(reports), thinned(statuses)
-        self._reports, self._stall_is_reported = [], True
+            reports = thinned(reports)
+            statuses = thinned(statuses)
+        self._reports = []
+        self._stall_is_reported = True
         return NodeProgress(
             self._node, reports, statuses, self._stall, self.throttle_reasons.by_device()
         )

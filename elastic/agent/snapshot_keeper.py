@@ -22,7 +22,8 @@ from everstep.elastic.snapshots.notice_period import NoticePeriod, backup_delay
 from everstep.elastic.snapshots.server import SnapshotServer
 from everstep.health.formatting import duration
 
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
+FIRST_PAUSE_SECONDS = 1.0
+LONGEST_PAUSE_SECONDS = 30.0
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +39,8 @@ class SnapshotKeeper:
         """The receiver of the server's reports, which is the agent's current registration."""
         self.never_gives_up = False
         """Whether `save` has no time limit, because nobody but the agent wants it to exit."""
-        self._spec, self._must_exit = spec, must_exit
+        self._spec = spec
+        self._must_exit = must_exit
         self._loop = asyncio.get_running_loop()
         self._saving = asyncio.Lock()
         self._saved: tuple[HeldSnapshot, ...] = ()
@@ -118,7 +120,8 @@ class SnapshotKeeper:
         return (await answers.get()).problem
 
     def _order_for(self, held: HeldSnapshot) -> WriteSnapshot:
-        node, ranks = self._spec.node, range(held.world_size)
+        node = self._spec.node
+        ranks = range(held.world_size)
         writers = tuple(node if rank in held.ranks else NO_NODE for rank in ranks)
         return WriteSnapshot(held.snapshot, writers, held.snapshot.folder_in(self._spec.save))
 

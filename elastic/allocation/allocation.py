@@ -61,7 +61,8 @@ class Allocation:
                 f"per node. Pass {option} {per_node}, or remove the setting."
             )
         planned = cluster.nodes if "nodes" in given else self.nodes
-        slots, replicas = parallel.tensor * parallel.pipeline, parallel.replicas
+        slots = parallel.tensor * parallel.pipeline
+        replicas = parallel.replicas
         ep_group = parallel.ep_group
         if per_node is None:
             per_node = -(-(parallel.devices + cluster.spare_devices) // planned)

@@ -92,7 +92,8 @@ class EtcdRounds(rendezvous.RendezvousHandler):
             server = TCPStore(self._host, 0, None, True, timeout, wait_for_workers=False)
             self._own = Seat(uuid4().hex, self._host, server.port)
             seats = self._call(self._join(self._own))
-            rank, first = seats.index(self._own), seats[0]
+            rank = seats.index(self._own)
+            first = seats[0]
             try:
                 store = TCPStore(first.host, first.port, timeout=timeout) if rank else server
                 where = rendezvous.RendezvousStoreInfo.build(rank, store, self._host)
@@ -103,7 +104,8 @@ class EtcdRounds(rendezvous.RendezvousHandler):
 
     def num_nodes_waiting(self) -> int:
         """Return a positive number if this agent must stop its workers for the next round."""
-        last, seats = self._round, self._seats.copy()
+        last = self._round
+        seats = self._seats.copy()
         if seats.get(self._name) != self._own:
             # This agent's lease has ended, so the other agents do not count it.
             return 1
@@ -160,8 +162,10 @@ class EtcdRounds(rendezvous.RendezvousHandler):
 
     async def _join(self, own: Seat) -> list[Seat]:
         """Wait for a rendezvous round that includes this agent, and return its agents by rank."""
-        least, most = self._parameters.min_nodes, self._parameters.max_nodes
-        options, clock = self._options, self._loop.time
+        least = self._parameters.min_nodes
+        most = self._parameters.max_nodes
+        options = self._options
+        clock = self._loop.time
         try:
             async with asyncio.timeout(options.join_timeout) as deadline:
                 while own not in self._round.seats.values():

@@ -60,8 +60,10 @@ class Spares:
             self._insufficient = usable
         if usable == self._insufficient:
             return set()
-        on_node, at_work = _by_node(usable), _by_node(working)
-        surplus, replaced = len(usable) - self._needed, set()
+        on_node = _by_node(usable)
+        at_work = _by_node(working)
+        surplus = len(usable) - self._needed
+        replaced = set()
         # Idle nodes come first, so that no work moves from one draining node to another.
         for node in sorted(draining, key=lambda node: (at_work[node], node)):
             if on_node[node] <= surplus:

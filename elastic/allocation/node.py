@@ -122,7 +122,8 @@ async def serve_node(work: NodeWork, notify: Notify) -> JobOver | End | None:
 
 class _Node:
     def __init__(self, work: NodeWork, notify: Notify) -> None:
-        self._work, self._notify = work, notify
+        self._work = work
+        self._notify = notify
         self._job = work.run.job
         self._loop = asyncio.get_running_loop()
         self._result: asyncio.Future[JobOver | End | None] = self._loop.create_future()
@@ -189,7 +190,8 @@ class _Node:
         return is_late or self._signal.done() or self._meets_again
 
     async def _serve(self) -> None:
-        work, run = self._work, self._work.run
+        work = self._work
+        run = self._work.run
         keeper = self._start_controller() if work.controller else None
         lost = self._loop.call_later(self._patience, self._lose_store)
         opening = reached(work.store, run.logs / "etcd.log", self._notify)
@@ -263,7 +265,8 @@ class _Node:
 
         Raises OtherJob if an earlier launch is still running.
         """
-        work, run = self._work, self._work.run
+        work = self._work
+        run = self._work.run
         start = work.folder.start_mark(work.membership).encode()
         if work.allocation.node == work.membership.caller and not work.is_late:
             async with claimed(store, self._job, run.lease_seconds, self._notify):
@@ -339,7 +342,8 @@ class _Node:
             await self._leave("SIGTERM")
 
     async def _leave(self, signal_name: str) -> None:
-        work, store = self._work, await asyncio.shield(self._joined)
+        work = self._work
+        store = await asyncio.shield(self._joined)
         assert self._agent is not None
         # The first time limit in an array ends all its tasks, so that the next ones start together.
         is_time_limit = work.allocation.is_array_task and signal_name == "SIGUSR1"

@@ -224,7 +224,8 @@ class StartFolder:
         return self.path / f"cards-{xxh3_64_hexdigest(allocation.name.encode())}"
 
     def _fresh(self, directory: Path, nodes: int) -> dict[int, NodeInfo]:
-        found, since = {}, server_time(self.path) - STALE_SECONDS
+        found = {}
+        since = server_time(self.path) - STALE_SECONDS
         for path in directory.glob("*.json"):
             # Even healthy NFS has a stale handle for a card that was just replaced.
             with suppress(OSError, ValueError):

@@ -268,7 +268,8 @@ def end_if_script_is_lost(
     With --no-kill, Slurm 22.05 keeps a job allocated until its time limit even after the node with
     the batch script is lost. Only a pending job can be changed, so the caller must ignore SIGTERM.
     """
-    job, host = environment["SLURM_JOB_ID"], environment["SLURM_SRUN_COMM_HOST"]
+    job = environment["SLURM_JOB_ID"]
+    host = environment["SLURM_SRUN_COMM_HOST"]
     try:
         socket.create_connection((host, int(environment["SLURM_SRUN_COMM_PORT"])), 10.0).close()
     except OSError:

@@ -119,7 +119,8 @@ def of_torchrun(environment: Mapping[str, str], given: Mapping[str, str]) -> All
     Some options are not in the environment, and are read from the options `given` to torchrun.
     """
     options = {**options_in(environment), **given}
-    nodes, devices = int(environment["GROUP_WORLD_SIZE"]), int(environment["LOCAL_WORLD_SIZE"])
+    nodes = int(environment["GROUP_WORLD_SIZE"])
+    devices = int(environment["LOCAL_WORLD_SIZE"])
     return Allocation(
         name=f"torchrun {environment['TORCHELASTIC_RUN_ID']} at {environment['MASTER_ADDR']}",
         nodes=nodes,

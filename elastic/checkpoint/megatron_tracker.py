@@ -117,7 +117,8 @@ def mend_tracker(save: str | Path, iteration: int) -> None:
 
     Many ranks may do this at once, but not during a save.
     """
-    text, state = Path(save, TRACKER), Path(save, TRAIN_STATE)
+    text = Path(save, TRACKER)
+    state = Path(save, TRAIN_STATE)
     is_empty = text.exists() and not text.read_bytes().strip()
     is_torn = state.exists() and _step_in(state) is None
     tracked = tracked_iteration(save)

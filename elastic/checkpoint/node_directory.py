@@ -108,7 +108,8 @@ def _locations(directory: str) -> list[Path]:
 def _part(location: Path, checkpoint: CheckpointId) -> LocalCheckpoint:
     """Describe one node-local checkpoint. Raises the same errors as `read_manifest`."""
     manifest = read_manifest(str(location / checkpoint.folder))
-    folder, total = f"{location.name}/{checkpoint.folder}", len(manifest.shard_names())
+    folder = f"{location.name}/{checkpoint.folder}"
+    total = len(manifest.shard_names())
     return LocalCheckpoint(
         checkpoint, folder, manifest.present_shards, total, manifest.size, manifest.position
     )

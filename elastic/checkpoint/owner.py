@@ -30,7 +30,8 @@ RENEW_SECONDS = 3.0
 STALE = 4
 """The number of times that a job may fail to refresh its lock on the checkpoint directory before
 another job may take the directory over."""
-CLAIMS, HOLDS = "claims", "holds"
+CLAIMS = "claims"
+HOLDS = "holds"
 _CONTENT = re.compile(rf"({CLAIMS}|{HOLDS}) [0-9a-f]{{32}} |\Z")
 """How an owner file begins, unlike a user's file with that suffix. It is empty during a rewrite."""
 

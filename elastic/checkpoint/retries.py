@@ -13,7 +13,8 @@ from everstep.health.formatting import duration
 
 T = TypeVar("T")
 
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.25, 30.0
+FIRST_PAUSE_SECONDS = 0.25
+LONGEST_PAUSE_SECONDS = 30.0
 IN_RANK_SECONDS: Final = 20.0
 """The longest time for which a rank retries while its peers wait. The controller then takes over,
 and restarts the load until checkpoint.timeout_seconds have passed."""
@@ -49,7 +50,8 @@ def retried(
     An error for which `may_pass` is false is raised at once. `what` names the operation in the
     warnings, as in "Reading /ckpt".
     """
-    deadline, pause = time.monotonic() + seconds, FIRST_PAUSE_SECONDS
+    deadline = time.monotonic() + seconds
+    pause = FIRST_PAUSE_SECONDS
     while True:
         try:
             return operation()

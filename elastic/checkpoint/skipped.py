@@ -31,7 +31,8 @@ def set_aside(save: str, iteration: int) -> list[Path]:
     The tracker then names the newest checkpoint that is left. Whatever lies beyond the tracker
     stays, such as the base of a fine-tuning run. Raises OSError, and may then be repeated.
     """
-    tracked, skipped = tracked_iteration(save) or 0, Path(save, SKIPPED)
+    tracked = tracked_iteration(save) or 0
+    skipped = Path(save, SKIPPED)
     return _move_checkpoints(Path(save), skipped, iteration, tracked) if tracked > iteration else []
 
 

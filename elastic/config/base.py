@@ -13,7 +13,8 @@ from typing import Annotated, Any
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
 from pydantic_core import PydanticCustomError
 
-SHORTEST_SECONDS, LONGEST_SECONDS = 0.001, 10_000_000.0
+SHORTEST_SECONDS = 0.001
+LONGEST_SECONDS = 10_000_000.0
 
 Seconds = Annotated[
     float, Field(ge=SHORTEST_SECONDS, le=LONGEST_SECONDS, json_schema_extra={"unit": "s"})

@@ -160,7 +160,8 @@ class CheckpointConfig(Settings):
         checkpoint.location, so that a run never mistakes another run's node-local checkpoints for
         its own.
         """
-        location, local = self.location, self.local
+        location = self.location
+        local = self.local
         if "://" not in location:
             location = str(located(location, run_dir).absolute())
         if local.directory is not None:

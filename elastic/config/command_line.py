@@ -49,7 +49,8 @@ def amended(arguments: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
             f"{new[0].words[0]} does not follow a flag. Give each value after its flag, as in `-- "
             "--lr 1e-4`. To change the script, use --set script.path=FILE."
         )
-    names, words = {option.name for option in new}, list[str]()
+    names = {option.name for option in new}
+    words = list[str]()
     for option in _options(arguments):
         if option.name not in names:
             words += option.words
@@ -62,7 +63,8 @@ def amended(arguments: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
 
 def differences(before: Sequence[str], after: Sequence[str]) -> Iterator[Change]:
     """Yield each option that was added, removed or changed."""
-    old, new = _values(before), _values(after)
+    old = _values(before)
+    new = _values(after)
     for name in old | new:
         if old.get(name) != new.get(name):
             yield Change(name, old.get(name), new.get(name))

@@ -139,6 +139,7 @@ def _line(document: yaml.Node | None, keys: tuple[Any, ...]) -> int:
             break
         for name, value in document.value:
             if name.value == str(key):
-                line, document = name.start_mark.line, value
+                line = name.start_mark.line
+                document = value
                 break
     return line + 1

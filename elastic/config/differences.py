@@ -21,7 +21,8 @@ def differing(
     if prefix.endswith("model.megatron."):
         before, now = ({**dict.fromkeys([*before, *now]), **side} for side in (before, now))
     for key in sorted(before.keys() & now.keys()):
-        old, new = before[key], now[key]
+        old = before[key]
+        new = now[key]
         if isinstance(old, dict) and isinstance(new, dict):
             yield from differing(old, new, f"{prefix}{key}.")
         elif old != new and not (key == _ONCE_TRUE and {old, new} == {True, None}):

@@ -69,7 +69,8 @@ class Adoption:
         A recovery starts at `deadline` if no failure has been reported by then.
         """
         if self._cause is None:
-            self._cause, self._deadline = cause, deadline
+            self._cause = cause
+            self._deadline = deadline
 
     def postpone(self, seconds: float) -> None:
         """Wait `seconds` longer for a failure report after a worker lost its connection to a peer.

@@ -45,13 +45,12 @@ class Anomalies:
         self._known.add(anomaly.id)
         effects: list[Effect] = [anomaly_entry(anomaly)]
         if anomaly.remedy is Remedy.FENCE:
-            kind, evidence = (
-                FaultKind.SDC,
-                f"computed a wrong result: {anomaly.reason}",
-            )
+            kind = FaultKind.SDC
+            evidence = f"computed a wrong result: {anomaly.reason}"
             if anomaly.kind is AnomalyKind.USER_CODE:
                 # The GPU is healthy, and a new process reopens its files and connections.
-                kind, evidence = FaultKind.PROCESS_EXIT, anomaly.reason
+                kind = FaultKind.PROCESS_EXIT
+                evidence = anomaly.reason
             effects += (Send(Fence(member, kind, evidence)) for member in anomaly.suspects)
         return effects
 

@@ -49,5 +49,6 @@ class Commits:
             return
         self.steps[member] = step
         if step > self.newest:
-            self.newest, self._at_newest = step, 0
+            self.newest = step
+            self._at_newest = 0
         self._at_newest += step == self.newest

@@ -235,7 +235,8 @@ class Controller:
 
     def _failed(self, event: Failed, now: float) -> list[Effect]:
         """Record a worker's failure, and start a recovery if the job needs that worker."""
-        job, member = self._job, event.member
+        job = self._job
+        member = event.member
         if not job.failures.record_incident(event):
             return []
         involved = member in job.involved()
@@ -251,7 +252,8 @@ class Controller:
         if is_new and not is_excused:
             result += job.quarantine.record_failure(event.failure, now)
         if involved and job.plans:
-            device, kind = event.failure.device, event.failure.kind
+            device = event.failure.device
+            kind = event.failure.kind
             result += job.announce(f"{device} {kind}", True, now)
         # Before the first plan there is nothing to recover: the agent replaces the worker, or the
         # start times out.
@@ -362,7 +364,8 @@ class Controller:
         The recovery restarts if an agent does not answer or the workers deadlock. When the job is
         first starting, it starts without the late workers if spares can replace them.
         """
-        job, limits = self._job, self._job.limits
+        job = self._job
+        limits = self._job.limits
         if not job.plans and not job.members.has_agent:
             # The time for the start runs from the first agent's registration.
             job.quiescence.extend(now, job.start.seconds)

@@ -78,7 +78,8 @@ class DeviceQuarantine:
         newest = {failed.failure.device: failed.failure.id for failed in in_order}
         for failed in in_order:
             # The clock of another host may be ahead.
-            failure, at = failed.failure, min(failed.failure.at, now)
+            failure = failed.failure
+            at = min(failed.failure.at, now)
             if failure.id not in self._excused:
                 self._quarantine.failed(failure.device, failure.severity, at)
             if failure.id != newest[failure.device] or is_ready(failure.device):
@@ -88,5 +89,6 @@ class DeviceQuarantine:
     def release(self, now: float) -> list[Effect]:
         """Return the journal entries for the GPUs whose quarantine is over."""
         held = self.held(now)
-        over, self._journaled = self._journaled - held, held
+        over = self._journaled - held
+        self._journaled = held
         return [QuarantineOverEntry(device=str(device)) for device in sorted(over)]

@@ -40,7 +40,8 @@ class Draining:
 
     def improve(self, now: float) -> list[Effect]:
         """Reconfigure the job if that moves it off a draining node or puts idle GPUs to work."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         # If a plan has no use for the available workers, that holds until they change.
         available = (job.members.changes, job.quarantine.held(now))
         considered = (job.generation, available, job.may_pause)
@@ -74,7 +75,9 @@ class Draining:
 
     def rescale(self, now: float) -> list[Effect]:
         """Reconfigure the job if it should change its number of replicas or use fewer nodes."""
-        job, scaling, size = self._job, self._job.scaling, self._job.shape.replicas
+        job = self._job
+        scaling = self._job.scaling
+        size = self._job.shape.replicas
         effects: list[Effect] = []
         if job.may_resize and job.may_pause:
             target = scaling.target(job.planner, now)
@@ -93,7 +96,9 @@ class Draining:
 
     def mitigate_stragglers(self, now: float) -> list[Effect]:
         """Reconfigure the job if it is faster without slow GPUs or with a rebalanced batch."""
-        job, plan, slow = self._job, self._job.plan, self._job.slow
+        job = self._job
+        plan = self._job.plan
+        slow = self._job.slow
         if (
             not slow.sets_batch_split
             or not plan
@@ -143,7 +148,8 @@ class Draining:
 
     def dismiss(self) -> list[Effect]:
         """Tell each draining agent that it may exit, if the job does not use its node."""
-        job, draining = self._job, self._job.members.draining
+        job = self._job
+        draining = self._job.members.draining
         if not draining:
             return []
         # This runs for every event. The nodes change only when a plan is made, runs or commits.

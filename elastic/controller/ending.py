@@ -46,7 +46,8 @@ class Ending:
 
     def record_request(self, generation: int, at: float) -> None:
         """Record that the workers of `generation` were asked for the final checkpoint."""
-        self.asked_in, self.asked_at = generation, at
+        self.asked_in = generation
+        self.asked_at = at
 
 
 def end(

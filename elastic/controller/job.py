@@ -123,9 +123,13 @@ class Job(ABC):
     """The training loop, as whose log the job's messages count steps."""
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
-        shape, devices, limits = inputs.shape, inputs.devices, inputs.limits
+        shape = inputs.shape
+        devices = inputs.devices
+        limits = inputs.limits
         self.fabrics = Fabrics()
-        self._shape, self.limits, self.checkpoint_settings = shape, limits, inputs.checkpoints
+        self._shape = shape
+        self.limits = limits
+        self.checkpoint_settings = inputs.checkpoints
         self.generation = max(1, inputs.generation)
         self.plans: dict[int, Plan] = dict(inputs.plans)
         plan = self.plan
@@ -489,7 +493,8 @@ class Job(ABC):
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Begin waiting for the job's live workers to stop training and report their progress."""
         self._announced = quiesce
-        alive, involved = self.members.alive(), self.involved()
+        alive = self.members.alive()
+        involved = self.involved()
         limits = self.limits
         # Unless it is urgent, workers finish the step in flight.
         timeout = limits.quiesce_timeout_seconds if quiesce.urgent else limits.pause_timeout_seconds
@@ -543,13 +548,15 @@ class Job(ABC):
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
         answers = self.quiescence.answers
-        self._short_since, self.planned_at = None, now
+        self._short_since = None
+        self.planned_at = now
         # The announcement of a leader with an older version has only a reason.
         cause = (self._announced.cause or self._announced.reason) if self._announced else ""
         plan, updated = self._with_update(plan, self.failures.with_first_failure(cause))
         plan = self.pending_reruns.hand_to(plan, self.members.workers())
         plan = self.scaling.hand_to(plan, self.shape)
-        published, before = publication(self.plans, plan), self.plan
+        published = publication(self.plans, plan)
+        before = self.plan
         lost_steps = max(0, self._reported(plan) + 1 - plan.resume_step)
         self.plans[self.generation] = plan
         took_part = self._participants
@@ -641,7 +648,8 @@ class Job(ABC):
 
     def _resume(self, plan: Plan, at: float) -> list[Effect]:
         """Record that all workers train under `plan`."""
-        self.ran, self.running_since = plan.generation, at
+        self.ran = plan.generation
+        self.running_since = at
         self.failures.forget_first()
         # Freeing so many answers takes time, so it is done now and not in a recovery.
         self.quiescence = Quiescence((), 0.0, 0.0)
@@ -688,7 +696,8 @@ class Job(ABC):
 
         It may not while it reruns a suspicious step, which must be repeated unchanged.
         """
-        plan, step = self.plan, self.step_in_flight()
+        plan = self.plan
+        step = self.step_in_flight()
         if plan is None or self.ending or self.pending_reruns.open or step >= self.shape.steps - 1:
             return False
         return plan.pending_rerun is None or step > plan.pending_rerun.step
@@ -713,7 +722,8 @@ class Job(ABC):
         if self.ending is not None:
             return updates.refuse("the job is ending")
         if updates.checked is None:
-            step, left_out = self.step_in_flight() + 1, self.pending_reruns.left_out
+            step = self.step_in_flight() + 1
+            left_out = self.pending_reruns.left_out
             return updates.begin_check(self.members.alive(), self.placed, step, left_out)
         if problem := self._update_problem(updates.checked, now):
             return updates.refuse(problem)

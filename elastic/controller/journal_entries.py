@@ -319,7 +319,8 @@ def _without_groups(plan: Plan, before: Plan, answers: Answers) -> Iterator[str]
     kinds = [alike for alike in answers.groups if not alike[0].replica_groups_intact]
     if not kinds:
         return
-    old, kept = before.rows, set(plan.kept_replicas)
+    old = before.rows
+    kept = set(plan.kept_replicas)
     changed = {plan.ep_group_of(n) for n in {*old, *plan.rows} if old.get(n) != plan.rows.get(n)}
     rebuilt = {n for n in plan.rows if n not in kept and plan.ep_group_of(n) not in changed}
     for alike in kinds:

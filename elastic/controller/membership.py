@@ -46,7 +46,8 @@ class Membership:
 
     def expect(self, preferred: Mapping[Coordinate, DeviceId], nodes: int) -> None:
         """Set the GPU that each rank should run on, and the number of nodes that the job needs."""
-        self.preferred, self._nodes = preferred, nodes
+        self.preferred = preferred
+        self._nodes = nodes
         self._needed = frozenset(preferred.values())
         self._missing = set(self._needed).difference(self._ready)
 

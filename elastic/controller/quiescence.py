@@ -61,7 +61,8 @@ class Quiescence:
 
     def expect_agents(self, nodes: Iterable[int], deadline: float) -> None:
         """Require the agents of `nodes` to show that they are alive by `deadline`."""
-        self._silent_nodes, self._agent_deadline = set(nodes), deadline
+        self._silent_nodes = set(nodes)
+        self._agent_deadline = deadline
         self.agents_asked = len(self._silent_nodes)
 
     def distrust(self, unsound: tuple[Member, ...]) -> None:
@@ -149,7 +150,8 @@ class Quiescence:
 
     def excuse_majority(self, now: float, timeout_seconds: float) -> list[AgentsSilentEntry]:
         """Give the agents more time for as long as most of them are silent, up to a limit."""
-        silent, entries = len(self._silent_nodes), []
+        silent = len(self._silent_nodes)
+        entries = []
         if 2 * silent <= self.agents_asked:
             return []
         if now >= self._agent_deadline and self._majority_deadline == math.inf:

@@ -80,7 +80,8 @@ class SaveInterval:
         """
         usual = [seconds for at, seconds in self._steps if self._undisturbed_after < at <= step]
         overlapped = [seconds for at, seconds in self._steps if at > step]
-        self._stall, self._slowdown = stall_seconds, 0.0
+        self._stall = stall_seconds
+        self._slowdown = 0.0
         if usual and overlapped:
             newest = self._steps[-1][0]
             self._slowdown = max(0.0, (mean(overlapped) - median(usual)) * (newest - step))

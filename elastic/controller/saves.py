@@ -213,7 +213,8 @@ class Saves:
 
     def record_found(self, found: CheckpointsFound) -> list[Effect]:
         """Record the checkpoints that the leader found in the checkpoint location."""
-        self.is_listed, self.problem = True, None
+        self.is_listed = True
+        self.problem = None
         self.next_samples |= found.next_samples
         for found_id in (*found.complete, *found.other):
             self.newest_generation = max(self.newest_generation, found_id.generation)
@@ -286,7 +287,9 @@ class Saves:
 
     def follow(self, plans: Mapping[int, Plan], placed: frozenset[Member]) -> None:
         """Record the latest of `plans`, and the workers (`placed`) that now write checkpoints."""
-        self._generation, self._placed, self._plans = max(plans, default=0), placed, plans
+        self._generation = max(plans, default=0)
+        self._placed = placed
+        self._plans = plans
         self._left_out = plans[self._generation].left_out if plans else ()
         self._history_since = max((n for n, plan in plans.items() if plan.rolls_back), default=0)
 
@@ -405,7 +408,9 @@ class Saves:
     def ask(self, after: int, reason: str, now: float, *, last: bool = False) -> Effect:
         """Request a checkpoint of a step later than `after`. `last` marks the final save."""
         self._request = SaveRequested(self._generation, after, reason, last, now, self._tier)
-        self._retry, self._last_at, self._request_is_left_out = None, now, False
+        self._retry = None
+        self._last_at = now
+        self._request_is_left_out = False
         return Send(self._request)
 
     def ask_again(self, reason: str, now: float) -> Effect:
@@ -430,10 +435,8 @@ class Saves:
         newest = max((shard.checkpoint for shard in shards), default=INITIAL)
         effects: list[Effect] = []
         this_save = newest.step, newest.generation, self._tier
-        complete, given_up = (
-            journaled.of(CheckpointEntry),
-            journaled.of(CheckpointGivenUpEntry),
-        )
+        complete = journaled.of(CheckpointEntry)
+        given_up = journaled.of(CheckpointGivenUpEntry)
         if any((entry.step, entry.generation, entry.tier) == this_save for entry in complete):
             self._newest_over = newest
         elif any((entry.step, entry.generation, entry.tier) == this_save for entry in given_up):
@@ -464,7 +467,9 @@ class Saves:
         if checkpoint.generation != self._generation or not self._newest_over.precedes(checkpoint):
             return False
         self._under_way[checkpoint] = _Save(now, set(self._placed))
-        self._last_at, self._retry, self._skip_is_noted = now, None, False
+        self._last_at = now
+        self._retry = None
+        self._skip_is_noted = False
         return True
 
     def _settle_request(self, checkpoint: CheckpointId) -> None:
@@ -488,7 +493,8 @@ class Saves:
         # Once there is another plan, the first rank does not finalize this checkpoint.
         if save.awaited or checkpoint.generation != self._generation:
             return []
-        digest, sample = save.weights_digest % 2**64, self._next_sample(checkpoint)
+        digest = save.weights_digest % 2**64
+        sample = self._next_sample(checkpoint)
         return [
             Send(
                 Finalize(checkpoint, digest, self._tier, self._left_out, self.pending_rerun, sample)
@@ -548,7 +554,8 @@ class Saves:
 
     def _give_up_late(self, committed: int, now: float) -> list[Effect]:
         """Abandon the saves and the save request that exceeded checkpoint.timeout_seconds."""
-        timeout, effects = self._settings.timeout_seconds, list[Effect]()
+        timeout = self._settings.timeout_seconds
+        effects = list[Effect]()
         for checkpoint, save in list(self._under_way.items()):
             if now - save.began_at >= timeout:
                 late = (

@@ -57,7 +57,9 @@ def scale_entry(state: ScaleState) -> JournalEntry:
     """Return the journal entry for the latest change to the job's scaling `state`."""
     if state.refused:
         return ScaleRefusedEntry(request=state.request, reason=state.refused)
-    request, wanted, reason = state.request, state.wanted, state.reason
+    request = state.request
+    wanted = state.wanted
+    reason = state.reason
     if state.returns_in and not state.generation:
         return ScaleRevertedEntry(
             request=request, wanted=wanted, reason=reason, generation=state.returns_in
@@ -89,8 +91,10 @@ class Scaling:
         members: Membership,
         quarantine: DeviceQuarantine,
     ) -> None:
-        self._devices, self._plans = devices, plans
-        self._members, self._quarantine = members, quarantine
+        self._devices = devices
+        self._plans = plans
+        self._members = members
+        self._quarantine = quarantine
         self._state = ScaleState(replicas=_range(shape).first)
         self._packed_for: tuple[str, int] | None = None
         self.changes = 0
@@ -120,13 +124,15 @@ class Scaling:
 
     def size_before(self, shape: JobShape) -> int | None:
         """Return the size to go back to, if the latest plan has one that is not yet proven."""
-        state, size = self._state, shape.replicas
+        state = self._state
+        size = shape.replicas
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
         return state.replicas if is_chosen and not self.is_resized(shape) else None
 
     def revert(self, reason: str, generation: int, size: int = 0) -> list[Effect]:
         """Record that the job returns to `size`, or else its previous one, in `generation`."""
-        state, self.vacated = self._state, frozenset()
+        state = self._state
+        self.vacated = frozenset()
         size = size or state.replicas
         back = ScaleState(state.request, size, reason, size)
         return self._store(replace(back, returns_in=generation))
@@ -153,7 +159,8 @@ class Scaling:
     def settle(self, size: int, generation: int, nodes_in_use: Set[int]) -> list[Effect]:
         """Report that scaling is complete, and which nodes it has freed."""
         free = tuple(sorted({device.node for device in self.vacated} - nodes_in_use))
-        self.vacated, self._packed_for = frozenset(), None
+        self.vacated = frozenset()
+        self._packed_for = None
         self.changes += 1
         reached = replace(self._state, refused="", replicas=size, generation=generation, free=free)
         return self._store(reached)
@@ -163,7 +170,8 @@ class Scaling:
 
         If that number has changed, the plan's `action` and `reason` fields report the resize.
         """
-        before, size = planned_size(shape, self._plans), shape.full_replicas
+        before = planned_size(shape, self._plans)
+        size = shape.full_replicas
         if not self.is_resized(shape):
             return replace(plan, full_replicas=size) if size else plan
         change = self.describe(before, shape.replicas)
@@ -174,8 +182,11 @@ class Scaling:
 
     def target(self, planner: Planner, now: float) -> int:
         """Return the number of replicas that the job should have now."""
-        shape, limits, wanted = planner.shape, _range(planner.shape), self._state.wanted
-        size, members = shape.replicas, self._members
+        shape = planner.shape
+        limits = _range(planner.shape)
+        wanted = self._state.wanted
+        size = shape.replicas
+        members = self._members
         is_fixed = not wanted and size == limits.first == limits.most
         if is_fixed or wanted == size:
             return size
@@ -214,7 +225,8 @@ class Scaling:
         return Counter(device.node for device in devices)
 
     def _pack(self, shape: JobShape, now: float) -> None:
-        members, size = self._members, shape.replicas
+        members = self._members
+        size = shape.replicas
         kept = self._choose_nodes(shape, now)
         others = (agent for node, agent in members.agents.items() if node not in kept)
         gives_back = self._state.wanted == size and self._usable(now).total() >= len(

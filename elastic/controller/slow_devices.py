@@ -26,7 +26,8 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.health.events import DeviceId
 from everstep.health.stragglers import WINDOW, Stragglers
 
-RANKED, RANKING_SECONDS = 8, 600.0
+RANKED = 8
+RANKING_SECONDS = 600.0
 MOST_DEVICES = 16_384
 """The job size in GPUs from which only some steps are checked for stragglers. A check takes 5
 microseconds for each GPU."""
@@ -49,7 +50,8 @@ class SlowDevices:
         """Whether the batch is split by the GPUs' slowdowns, not by measured replica speeds."""
         self.left_out: dict[DeviceId, float] = {}
         self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
-        self._planner, self._seconds = planner, seconds
+        self._planner = planner
+        self._seconds = seconds
         self._every = 1 + planner.shape.workers // MOST_DEVICES
         self._found = Stragglers()
         self._since: dict[DeviceId, float] = {}

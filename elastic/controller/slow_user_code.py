@@ -20,7 +20,8 @@ class SlowUserCode:
     """The job's current wait for user code, if any."""
 
     def __init__(self, limits: HealthConfig, loop: str) -> None:
-        self._limits, self._loop = limits, loop
+        self._limits = limits
+        self._loop = loop
         self._newest: UserCodeSlow | None = None
         self._journaled: set[tuple[Activity, int]] = set()
 

@@ -21,7 +21,9 @@ class Start:
     """The wait for a job's first workers, which lasts up to `seconds`."""
 
     def __init__(self, members: Membership, pending_reruns: PendingReruns, seconds: float) -> None:
-        self._members, self._pending_reruns, self.seconds = members, pending_reruns, seconds
+        self._members = members
+        self._pending_reruns = pending_reruns
+        self.seconds = seconds
         self._needs_spares = False
 
     def is_due(self, planner: Planner, saves: Saves, waited: float) -> bool:

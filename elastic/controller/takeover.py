@@ -151,7 +151,8 @@ def read_snapshot(messages: Iterable[StoreMessage]) -> JobSnapshot:
 
     published: list[Adopt | PlanChange] = [*every(Adopt), *every(PlanChange)]
     whole = next(iter(every(WholePlan)), None)
-    reports, progress = every(NodeReport), every(NodeProgress)
+    reports = every(NodeReport)
+    progress = every(NodeProgress)
     dismissed = frozenset((leave.node, leave.life) for leave in every(Leave))
     statuses = {status.member: status for node in progress for status in node.statuses}
     plans = rebuilt(whole, published)
@@ -203,7 +204,8 @@ def _without_spoiled(
         return statuses
 
     def cleaned(status: WorkerStatus) -> WorkerStatus:
-        script, anomaly = status.script, status.anomaly
+        script = status.script
+        anomaly = status.anomaly
         errors = {
             "script": script if isinstance(script, ScriptRaised) else None,
             "anomaly": anomaly if anomaly and anomaly.kind is AnomalyKind.WEIGHTS else None,
@@ -252,7 +254,8 @@ def take_over(job: Job, event: TakeOver, now: float) -> list[Effect]:
 
     `job` must have been built from the same contents.
     """
-    recorded, members = event.recorded, job.members
+    recorded = event.recorded
+    members = job.members
     # A trial is settled first, because an open one would make the requests fail.
     result = job.recall_updates(event.journaled)
     for update in recorded.update_requests:

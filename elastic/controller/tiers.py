@@ -56,7 +56,8 @@ class Tiers(dict[Tier, Saves]):
         self._members = members
         self._ignored = settings.ignore
         # The latest generations that are known to have saved, and to have started at step 0.
-        self._saved_in, self._started_in = -1, 0
+        self._saved_in = -1
+        self._started_in = 0
 
     @property
     def has_saved(self) -> bool:

@@ -175,7 +175,8 @@ class Updates(ABC):
         plans = self._plans
         if generation not in plans:
             return generation < min(plans, default=0)
-        tried, later = self._trial_of(plans[generation]), [n for n in plans if n > generation]
+        tried = self._trial_of(plans[generation])
+        later = [n for n in plans if n > generation]
         following = self._updates_in(plans[min(later)]) if later else None
         return tried is not None and following is not None and following.update != tried
 
@@ -191,7 +192,9 @@ class Updates(ABC):
         plan = self._trial
         if plan is None or step < plan.resume_step:
             return []
-        self._current, self._trial, self._failure = self._trial_of(plan), None, None
+        self._current = self._trial_of(plan)
+        self._trial = None
+        self._failure = None
         return [self._applied(plan)]
 
     def hand_to(self, plan: Plan, trial: Update | None, cause: str) -> tuple[Plan, list[Effect]]:
@@ -231,7 +234,8 @@ class Updates(ABC):
             newest = self._updates_in(plans[-1])
             self._current, self._trial = newest.update, plans[-1] if newest.trial else None
             if newest.trial and newest.trial.id in applied:
-                self._current, self._trial = newest.trial, None
+                self._current = newest.trial
+                self._trial = None
         return entries
 
     def _trial_of(self, plan: Plan) -> Update | None:

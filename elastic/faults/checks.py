@@ -120,7 +120,8 @@ def _outside_shape(
 
 
 def _outside_run(fault: Fault, steps: int) -> Iterable[str]:
-    start, heal = fault.at_step, fault.heal_at_step
+    start = fault.at_step
+    heal = fault.heal_at_step
     if start is not None and start >= steps:
         yield f"at_step: The run ends before {start}, counted from 0. Use 0 to {steps - 1}."
         return

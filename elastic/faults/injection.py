@@ -23,7 +23,8 @@ from everstep.elastic.faults.schema import Fault, FaultsError
 from everstep.elastic.linux.any_user import user_name
 from everstep.elastic.protocol.messages import FIRST_INJECTED, NewFault
 
-FOLDER, WAITS = "injected", ".waits"
+FOLDER = "injected"
+WAITS = ".waits"
 USER_COMMENT = "# Injected by "
 
 

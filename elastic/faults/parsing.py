@@ -351,7 +351,8 @@ def _arguments(value: object, fault: Fault) -> tuple[tuple[str, int | float | st
     if not isinstance(value, dict):
         raise FaultsError(f"args: The value is {shown(value)}, but it must be name: value pairs.")
     allowed = _arguments_of(fault)
-    kind, target = fault.kind, fault.target
+    kind = fault.kind
+    target = fault.target
     for name in value:
         if name not in allowed:
             scope = f" for the {target}" if isinstance(target, ComponentTarget) else ""

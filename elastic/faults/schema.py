@@ -228,7 +228,8 @@ HARDWARE_FAULTS: Final = (
 )
 HARMLESS: Final = (FaultInjection.SLOW, FaultInjection.SKIP_COLLECTIVE, FaultInjection.DISK_FULL)
 PRODUCT: Final = "product"
-PHASES, NAMES = ", ".join(FaultPhase), ", ".join(FaultInjection)
+PHASES = ", ".join(FaultPhase)
+NAMES = ", ".join(FaultInjection)
 NO_OTHERS: Final = ConfigDict(extra="forbid")
 
 

@@ -57,7 +57,9 @@ class StorageFaults:
     _hooked: ClassVar[set[Path]] = set()
 
     def __init__(self, run_dir: Path, save: str | None, now: Callable[[], float]) -> None:
-        self._run_dir, self._save, self._now = run_dir.absolute(), save, now
+        self._run_dir = run_dir.absolute()
+        self._save = save
+        self._now = now
         self._folder = self._run_dir / FOLDER / "storage"
 
     def start(self, faults: Iterable[Fault]) -> None:
@@ -102,7 +104,8 @@ class StorageFaults:
         if self._folder in self._hooked:
             return
         self._hooked.add(self._folder)
-        saves, runs = _prefixes(self._save) if self._save else (), _prefixes(self._run_dir)
+        saves = _prefixes(self._save) if self._save else ()
+        runs = _prefixes(self._run_dir)
         # If the run directory is inside --save, its files are still not checkpoints.
         spared = _prefixes(self._folder) + tuple(
             run for run in runs if run.startswith(saves) and run not in saves
@@ -143,7 +146,8 @@ class StorageFaults:
         return False
 
     def _active(self) -> dict[int, _Fired]:
-        active, names = {}, self._names()
+        active = {}
+        names = self._names()
         for name in sorted(name for name in names if name.endswith(".json")):
             with suppress(OSError, ValueError):
                 number = int(name.removesuffix(".json"))

@@ -26,7 +26,8 @@ from everstep.health.pod_signals import Owner
 Describe = Callable[[JournalEntry], str | None]
 Send = Callable[[JournalEntry, str], None]
 
-WAITING_LINES, WAITING_EVENTS = 10_000, 200
+WAITING_LINES = 10_000
+WAITING_EVENTS = 200
 FLUSH_SECONDS = 3.0
 """The time for which an exiting controller waits for each destination."""
 WARNINGS: dict[type[JournalEntry], str] = {
@@ -82,14 +83,17 @@ class _Events:
     """Creates Events on the StatefulSet or Job of the agents, which outlives their pods."""
 
     def __init__(self, pods: AgentPods, controller: str, notify: Notify) -> None:
-        self._pods, self._controller, self._notify = pods, controller, notify
+        self._pods = pods
+        self._controller = controller
+        self._notify = notify
         self._workload: Owner | None = None
         self._problem = ""
 
     def send(self, entry: JournalEntry, text: str) -> None:
         from everstep.health.probes.kubernetes import create_event, list_pods
 
-        namespace, is_warning = self._pods.namespace, type(entry) in WARNINGS
+        namespace = self._pods.namespace
+        is_warning = type(entry) in WARNINGS
         if isinstance(entry, job.FinishEntry):
             is_warning = entry.outcome not in ("completed", "saved", "interrupted")
         try:

@@ -30,7 +30,9 @@ class JobEnd:
     """
 
     def __init__(self, store: Store, job: str, endpoints: tuple[str, ...]) -> None:
-        self._store, self._job, self._endpoints = store, job, endpoints
+        self._store = store
+        self._job = job
+        self._endpoints = endpoints
         self.over = asyncio.create_task(wait_until_over(store, job))
         self.cut_off: asyncio.Future[RunResult] = asyncio.get_running_loop().create_future()
         self._requests: set[asyncio.Task[None]] = set()

@@ -36,7 +36,8 @@ from everstep.elastic.protocol.keys import (
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.store.port import AlreadyExists, Guard, GuardFailed, LeaseLost, Store
 
-LOOK_SECONDS, LOCK_SECONDS = 1.0, 30.0
+LOOK_SECONDS = 1.0
+LOCK_SECONDS = 30.0
 
 
 async def started_file(store: Store, job: str, mine: bytes, notify: Notify) -> bytes | None:
@@ -106,7 +107,8 @@ async def _free_if_unused(store: Store, job: str, mine: bytes) -> bool:
         stored, _ = await read_job(store, job)
         if stored.is_held:
             return False
-        lease, lock = await store.lease(LOCK_SECONDS), launcher_key(job)
+        lease = await store.lease(LOCK_SECONDS)
+        lock = launcher_key(job)
         try:
             guard = Guard(lock, await store.create(lock, b"a resuming process", lease))
             # Another process may have done this meanwhile.

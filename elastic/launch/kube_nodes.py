@@ -68,7 +68,8 @@ def drain_requests(
     known. Requests that did not come from the cluster manager `manager` are left alone.
     """
     for node, kube_node in sorted(kube_nodes.items()):
-        state, present = states.get(kube_node), asked.get(node, DrainRequested(node))
+        state = states.get(kube_node)
+        present = asked.get(node, DrainRequested(node))
         wanted = f"{manager}: {state.reason} on {kube_node}" if state and state.reason else ""
         if wanted == present.reason or present.belongs_to_another(manager):
             continue
@@ -253,7 +254,8 @@ class KubeNodes:
         self._look_at = math.inf
         if self._pods is None:
             return
-        loop, missing = asyncio.get_running_loop(), self._nodes - self._kube_nodes.keys()
+        loop = asyncio.get_running_loop()
+        missing = self._nodes - self._kube_nodes.keys()
         self._look_seconds = min(2 * self._look_seconds, LOOK_SECONDS)
         try:
             troubles, has_fallbacks, has_created = await asyncio.to_thread(self._pods.check)

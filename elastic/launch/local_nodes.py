@@ -42,7 +42,8 @@ class LocalNode:
     """
 
     def __init__(self, make: Callable[[], Agent], running: list[Agent], is_on: bool) -> None:
-        self._make, self._running = make, running
+        self._make = make
+        self._running = running
         self._agent: Agent | None = None
         self._is_over = False
         self._is_on = asyncio.Event()

@@ -46,7 +46,8 @@ class Refusal(msgspec.Struct, frozen=True):
 
 async def record_refusal(store: Store, job: str, refusal: Refusal) -> None:
     """Count a failed start. An agent that joins the job deletes its node's record."""
-    key, problem = refusal_key(job, refusal.node), refusal.problem.encode(errors="replace").decode()
+    key = refusal_key(job, refusal.node)
+    problem = refusal.problem.encode(errors="replace").decode()
     earlier = await store.get(key)
     attempts = 1 + (msgspec.json.decode(earlier, type=Refusal).attempts if earlier else 0)
     if len(problem) > MOST_CHARACTERS:

@@ -16,7 +16,8 @@ import msgspec
 
 from everstep.elastic.protocol.messages import HandedIn, StopRequested, TimeLimitNear
 
-FOLDER, WAITS = "requests", ".waits"
+FOLDER = "requests"
+WAITS = ".waits"
 
 
 def make_folder(run_dir: Path) -> Path:

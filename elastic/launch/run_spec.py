@@ -231,7 +231,9 @@ def make_candidate(
     run: RunSpec, store: Store, name: str, listener: Listener, clock: JobClock
 ) -> Candidate:
     """Create a controller that competes for leadership, and writes the run's files as leader."""
-    checkpoint, shape, bad_nodes = run.checkpoint, run.shape, None
+    checkpoint = run.checkpoint
+    shape = run.shape
+    bad_nodes = None
     if path := find_file(run.health.bad_nodes_file):
         bad_nodes = BadNodeLog(path, run.job, load_rules(run.health.policy))
         hosts = dict.fromkeys((*shape.bad_hosts, *bad_nodes.hosts(clock.now())))

@@ -61,7 +61,8 @@ async def check_code(store: Store, run: RunSpec, *, with_files: bool) -> None:
     """
     if run.code is None or not run.code.archive:
         return
-    key, mine = code_key(run.job), run.code.digests
+    key = code_key(run.job)
+    mine = run.code.digests
     is_first = await store.get(key) is None
     theirs = json.loads(await _first(store, key, json.dumps(mine)))
     # A module on only one side was either generated there, or its importer differs too.
@@ -89,7 +90,8 @@ async def check_folders(store: Store, run: RunSpec, *, with_files: bool) -> list
     folders = {LOCATION: run.checkpoint.location} if run.checkpoint.is_on else {}
     if with_files and str(run.run_dir.absolute()) not in folders.values():
         folders["--run-dir"] = str(run.run_dir.absolute())
-    owners, host = [], socket.gethostname()
+    owners = []
+    host = socket.gethostname()
     for setting, folder in folders.items():
         key = folder_key(run.job, setting)
         mine = Owner(folder, f"{run.job}-{uuid4().hex[:12]}", f"job {run.job}")

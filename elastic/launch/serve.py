@@ -322,7 +322,8 @@ async def _run_until_signal(
     """
     received: asyncio.Queue[str] = asyncio.Queue()
     on_stop_signals(StopSignals(received.put_nowait))
-    working, first = asyncio.create_task(work), asyncio.create_task(received.get())
+    working = asyncio.create_task(work)
+    first = asyncio.create_task(received.get())
     resuming = asyncio.create_task(resumed)
     later: list[asyncio.Task[Any]] = []
     try:

@@ -78,7 +78,8 @@ class StopHandler(StopSignals):
         self._save_next = saves
 
     def _end(self, name: str) -> None:
-        save, self._save_next = self._save_next, False
+        save = self._save_next
+        self._save_next = False
         self._stop(StopRequested.by_signal("the launcher", name, save=save))
         if save:
             says = (

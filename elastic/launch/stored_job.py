@@ -89,7 +89,9 @@ class StoredJob:
     def update(self, change: Change) -> bool:
         """Apply a change from the store, and return whether it affected this state."""
         before = dict(self.holders), self.leader, self.stop
-        job, key, value = self._job, change.key, change.value
+        job = self._job
+        key = change.key
+        value = change.value
         name = None if value is None else value.decode(errors="replace")
         if key == leader_key(job):
             self.leader = name

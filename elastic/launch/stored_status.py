@@ -75,7 +75,8 @@ async def stored_status(
     loop = "megatron" if obstacles or (plan and plan.snapshots) else "everstep"
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
-        condition, reason = Condition(slow.activity), describe_wait(slow, loop)
+        condition = Condition(slow.activity)
+        reason = describe_wait(slow, loop)
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
     snapshots = plan.snapshots if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None

@@ -56,7 +56,8 @@ async def _protocol(store: Store, job: str) -> int:
 
 
 async def _take_over(store: Store, job: str, theirs: int, lease_seconds: float) -> None:
-    lease, lock = await store.lease(lease_seconds), launcher_key(job)
+    lease = await store.lease(lease_seconds)
+    lock = launcher_key(job)
     try:
         guard = Guard(lock, await store.create(lock, b"an upgrade", lease))
         if await _protocol(store, job) == theirs:

@@ -31,7 +31,8 @@ async def until_connection_refused(address: str) -> None:
     Never returns if the host was never reached.
     """
     host, _, port = address.rpartition(":")
-    reached, pause = False, FIRST_PAUSE_SECONDS
+    reached = False
+    pause = FIRST_PAUSE_SECONDS
     while True:
         began_at = time.monotonic()
         try:

@@ -75,7 +75,8 @@ class BackgroundWrites:
             if self._loop.time() - self._began_at >= SLOW_SECONDS:
                 self._failed(f"a write has been blocked for {SLOW_SECONDS:g} s")
             return
-        attempt, self._attempt = self._attempt, None
+        attempt = self._attempt
+        self._attempt = None
         try:
             attempt.result()
         except OSError as error:
@@ -148,7 +149,8 @@ class BackgroundWrites:
     def _succeeded(self) -> None:
         if self._failing_since is None:
             return
-        seconds, self._failing_since = self._loop.time() - self._failing_since, None
+        seconds = self._loop.time() - self._failing_since
+        self._failing_since = None
         dropped = self._recorder.take_dropped()
         entry = FilesWrittenLateEntry(
             seconds=round(seconds, 3), dropped_steps=dropped.steps, dropped_entries=dropped.entries

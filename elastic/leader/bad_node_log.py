@@ -29,7 +29,9 @@ class BadNodeLog:
     """The file at `path`, as the job named `job` reads and extends it."""
 
     def __init__(self, path: Path, job: str, rules: Rules) -> None:
-        self._path, self._job, self._rules = path, job, rules
+        self._path = path
+        self._job = job
+        self._rules = rules
         self._recorded_at: dict[tuple[str, str, str], float] = {}
         self._writes: list[Future[None]] = []
         atexit.register(self.flush)
@@ -51,9 +53,11 @@ class BadNodeLog:
         if not entry.host or not is_hardware_fault(entry, earlier, self._rules):
             return
         if isinstance(entry, FailureEntry):
-            kind, evidence = entry.kind, entry.evidence
+            kind = entry.kind
+            evidence = entry.evidence
         else:
-            kind, evidence = FaultKind.STRAGGLER, entry.reason
+            kind = FaultKind.STRAGGLER
+            evidence = entry.reason
         # A lost node has an entry for each of its GPUs.
         gpu = "" if kind == FaultKind.NODE_LOST else entry.gpu or ""
         if entry.at >= self._recorded_at.get((entry.host, kind, gpu), -math.inf) + REPEAT_SECONDS:

@@ -120,7 +120,8 @@ class SnapshotFinder:
 
     def __init__(self, location: SaveLocation, deliver: Callable[[Event], None]) -> None:
         self.wanted = asyncio.Event()
-        self._location, self._deliver = location, deliver
+        self._location = location
+        self._deliver = deliver
 
     async def run(self) -> None:
         """Answer each request, until canceled."""
@@ -141,7 +142,8 @@ class LocationKeeper:
         self._location = location
         self._deliver = deliver
         self._order: CleanCheckpoints | None = None
-        self._ordered, self._done = asyncio.Event(), asyncio.Event()
+        self._ordered = asyncio.Event()
+        self._done = asyncio.Event()
         self._done.set()
 
     def clean(self, order: CleanCheckpoints) -> None:
@@ -169,7 +171,8 @@ class LocationKeeper:
         waiting.cancel()
 
     async def _clean(self) -> None:
-        order, failure = self._order, None
+        order = self._order
+        failure = None
         assert order is not None
         found = await self._location.read()
         unfinished = found.other.difference(found.damaged)

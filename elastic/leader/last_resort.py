@@ -72,7 +72,9 @@ class Patience:
         waits = plan is None or _ranks_wait(plan, stored, statuses)
         state = plan.generation if plan else 0, max(steps, default=None), waits
         if state != self._state:
-            self._state, self._idle_errors, self._idle_since = state, 0, now
+            self._state = state
+            self._idle_errors = 0
+            self._idle_since = now
         self._idle_errors += 1
         if not waits and not steps:
             # A command without hooks reports no steps, however well it trains.
@@ -155,8 +157,11 @@ class LastResort:
     def __init__(self, store: Store, job: str, name: str) -> None:
         self.request: StopRequested | None = None
         """A request to end the job that is not in the store."""
-        self._store, self._job, self._name = store, job, name
-        self._patience, self._backoff = Patience(), Backoff()
+        self._store = store
+        self._job = job
+        self._name = name
+        self._patience = Patience()
+        self._backoff = Backoff()
         self._retry_at: float | None = None
 
     async def after_error(self, error: str, guard: Guard | None = None) -> Stop | None:
@@ -165,7 +170,9 @@ class LastResort:
         Returns the job's end if it was over before, and the controller should try no more. After
         this call has ended a job, the controller thus has another chance to complete its files.
         """
-        store, job, now = self._store, self._job, asyncio.get_running_loop().time()
+        store = self._store
+        job = self._job
+        now = asyncio.get_running_loop().time()
         self._backoff.add_error(now)
         self._retry_at = now + self._backoff.seconds
         values = (await store.get_prefix(job_prefix(job))).values
@@ -184,7 +191,8 @@ class LastResort:
 
     async def pause(self) -> None:
         """Wait out the pause after an error, if there was one. The job's end cuts it short."""
-        retry_at, self._retry_at = self._retry_at, None
+        retry_at = self._retry_at
+        self._retry_at = None
         while retry_at is not None and (left := retry_at - asyncio.get_running_loop().time()) > 0:
             await asyncio.sleep(min(left, LOOK_SECONDS))
             if left <= LOOK_SECONDS or self.request or await self.is_over():

@@ -260,7 +260,8 @@ class Term:
 
     def _lag(self) -> float:
         """Return the seconds since the last tick in which no answer could reach the controller."""
-        before, self._ticked_at = self._ticked_at, self._monotonic()
+        before = self._ticked_at
+        self._ticked_at = self._monotonic()
         if self._watched >= self._announced:
             return max(0.0, self._ticked_at - before - TICK_SECONDS)
         return self._ticked_at - before
@@ -274,7 +275,8 @@ class Term:
             self._recorder.record(now, entry)
 
     async def _perform(self, effects: list[Effect]) -> Finish | None:
-        store, guard = self._store, self._leadership.guard
+        store = self._store
+        guard = self._leadership.guard
         for effect in effects:
             if not isinstance(effect, JournalEntry):
                 await self._write_files(at_once=True)
@@ -313,7 +315,8 @@ class Term:
 
     async def _unregister(self, node: int) -> None:
         """Delete a node's record, unless it has registered again while this leader was slow."""
-        key, asked_at = agent_key(self._job, node), self._monotonic()
+        key = agent_key(self._job, node)
+        asked_at = self._monotonic()
         value = await self._store.get(key)
         if self._monotonic() - asked_at > OUTAGE_SECONDS:
             value = await self._store.get(key)
@@ -357,7 +360,8 @@ class Term:
 
     async def _feed(self, changes: AsyncIterator[Change]) -> None:
         async for change in changes:
-            self._watched, self._deaf_ticks = change.revision, 0
+            self._watched = change.revision
+            self._deaf_ticks = 0
             event: object = None
             # An older record is gone, or among the agents with which the term began.
             is_new = change.revision > self._begins_at
@@ -414,7 +418,8 @@ class Term:
                 # A retried write has landed late, and would mislead a new agent or leader.
                 key = key_of(self._job, order)
                 await self._store.put(key, encode(order), guard=self._leadership.guard)
-            age, hears = self._monotonic() - noted_at, self._watched >= self._announced
+            age = self._monotonic() - noted_at
+            hears = self._watched >= self._announced
             if age > PROBE_SECONDS and hears and self._controller.phase is Phase.QUIESCING:
                 # The watch may fall silent after it has delivered the order.
                 noted_at = self._monotonic()

@@ -42,7 +42,8 @@ class StoreProbe:
         while True:
             self._asked_at = time.monotonic()
             await self._store.get(self._key)
-            self._took, self._asked_at = time.monotonic() - self._asked_at, None
+            self._took = time.monotonic() - self._asked_at
+            self._asked_at = None
             await asyncio.sleep(ASK_SECONDS)
 
     @property

@@ -170,7 +170,8 @@ class JobCounts:
         self.lost[key] = max(steps, self.lost.get(key, 0))
 
     def _add_recovery(self, recovery: Recovery) -> None:
-        kind, exemplar = RETURN, None
+        kind = RETURN
+        exemplar = None
         if recovery.failures:
             worst = max(recovery.failures, key=lambda failure: RANK[Severity(failure.severity)])
             kind = worst.kind

@@ -279,7 +279,8 @@ class JobMetrics:
         yield gauges("storage_hangs", text, "line", {hang.reason: 1} if hang else {})
 
     def _spikes(self) -> Iterator[Metric]:
-        spikes, line = self._stats.spikes, self._stats.line
+        spikes = self._stats.spikes
+        line = self._stats.line
         text = "Number of steps in which a spike of the loss or the gradient norm was reported."
         yield counter("loss_spikes", text, spikes.count)
         text = "Steps for which the present spike has lasted, or 0 without one."
@@ -372,7 +373,8 @@ class JobMetrics:
             yield gauge("guests_allowed", text, int(not stats.why_no_guests))
 
     def _in_place(self) -> Iterator[Metric]:
-        stats, counted = self._stats, self._counts.counted
+        stats = self._stats
+        counted = self._counts.counted
         if stats.plan is None or not stats.plan.snapshot_copies:
             return
         text = (
@@ -407,7 +409,8 @@ class JobMetrics:
         yield gauge("retrying", text, int(stats.retry is not None))
 
     def _devices(self) -> Iterator[Metric]:
-        stats, plan = self._stats, self._stats.plan
+        stats = self._stats
+        plan = self._stats.plan
         ready = sum(map(len, stats.ready.values()))
         failing = (it for it in stats.bans if it.generation and not it.is_in_use)
         quarantined = set(stats.quarantined).union(*(ban.devices for ban in failing))
@@ -433,7 +436,8 @@ class JobMetrics:
             text = "Number of data-parallel replicas, by tensor-parallel degree."
             yield gauges("replicas", text, "degree", counts)
             active = plan.ep_groups or ()
-            whole, out = active.count(plan.ep_group_slots), active.count(0)
+            whole = active.count(plan.ep_group_slots)
+            out = active.count(0)
             ep_groups = {"whole": whole, "reduced": len(active) - whole - out, "left_out": out}
             text = (
                 "On the frozen loop, the number of expert-parallel groups that have all their GPUs "

@@ -110,7 +110,8 @@ class ScalarLog(threading.Thread):
         self._retry_at = now + self._backoff_seconds
 
     def _close_writer(self) -> None:
-        writer, self._writer = self._writer, None
+        writer = self._writer
+        self._writer = None
         try:
             if writer is not None:
                 writer.close()

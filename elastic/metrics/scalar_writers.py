@@ -62,7 +62,9 @@ class TensorBoardWriter:
         from tensorboard.summary.writer.record_writer import RecordWriter
 
         if self._path is None or not self._path.exists():
-            self._path, self._size, self._has_steps = self._next_path(points[0].at), 0, False
+            self._path = self._next_path(points[0].at)
+            self._size = 0
+            self._has_steps = False
         records = RecordWriter(content := io.BytesIO())
         for event in self._events(points):
             records.write(event.SerializeToString())
@@ -132,7 +134,8 @@ class WandbWriter:
         """Send the buffered scalars to W&B, and release all resources."""
         import wandb
 
-        run, self._run = self._run, None
+        run = self._run
+        self._run = None
         try:
             if run is not None:
                 run.finish()

@@ -101,7 +101,8 @@ class MetricsServer:
         wanted = parse_qs(environ["QUERY_STRING"]).get("run")
         match environ["PATH_INFO"]:
             case "/metrics" if self._run and wanted and wanted != [self._run]:
-                status, text = "410 Gone", "Another run has this port now."
+                status = "410 Gone"
+                text = "Another run has this port now."
             case "/metrics":
                 began = time.monotonic()
                 yield from self._metrics(environ, start)
@@ -114,7 +115,8 @@ class MetricsServer:
             case "/readyz":
                 status, text = _verdict(self._page.unready())
             case _:
-                status, text = "404 Not Found", "Not found. Use /metrics, /healthz or /readyz."
+                status = "404 Not Found"
+                text = "Not found. Use /metrics, /healthz or /readyz."
         start(status, [("Content-Type", "text/plain; charset=utf-8")])
         yield f"{text}\n".encode()
 

@@ -171,13 +171,15 @@ class MegatronModel:
     def load(self, sizes: Sizes, stages: int, chunks: int = 1) -> Load:
         """Return the parameters and activations of one rank."""
         everything = self._activations(sizes, ())
-        selected, share = self._activations(sizes, self.recomputed_modules), self.recomputed_share
+        selected = self._activations(sizes, self.recomputed_modules)
+        share = self.recomputed_share
         # A HybridModel recomputes attention and MLP separately, and keeps the input of each.
         inputs = (1 + (self.attention_layers or 0) / self.layers) * self._hidden_state(sizes)
         kept = share * inputs + (1 - share) * selected
         tokens = self.sequence * self.stretch(sizes)
         logits = tokens * self._embedding(sizes) / self.hidden / sizes.tensor
-        layers, size = layers_per_rank(self.layers, stages, chunks), tokens * self.weight_bytes
+        layers = layers_per_rank(self.layers, stages, chunks)
+        size = tokens * self.weight_bytes
         return Load(
             self.parameters(sizes, stages, chunks),
             kept=size * kept * layers,

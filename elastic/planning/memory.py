@@ -67,7 +67,8 @@ def memory_fit(shape: JobShape, *, has_shards: bool = True) -> MemoryFit:
     the full-TP replicas hold all shards of the distributed optimizer, if the job uses it.
     Reduced-TP replicas then need no memory for optimizer state.
     """
-    slots, degrees = _ep_ranks(shape), range(1, shape.tensor + 1)
+    slots = _ep_ranks(shape)
+    degrees = range(1, shape.tensor + 1)
     held = (_least_bytes(shape, degree, slots, has_shards=has_shards) for degree in degrees)
     return MemoryFit((0, *held), shape.rules.device_memory_bytes)
 
@@ -77,7 +78,8 @@ def overfull_ep_groups(shape: JobShape, degrees: Mapping[int, int]) -> dict[int,
 
     `degrees` must have the TP degrees of all replicas in those groups.
     """
-    ep_groups, limit = shape.ep_groups, shape.rules.device_memory_bytes
+    ep_groups = shape.ep_groups
+    limit = shape.rules.device_memory_bytes
     if ep_groups is None or not ep_groups.atoms or not limit:
         return {}
     members: defaultdict[int, list[int]] = defaultdict(list)
@@ -125,7 +127,8 @@ def whole_problem(shape: JobShape, replicas: int, before: int = 0) -> str | None
 
     `before` is the previous number of replicas, if the job is being resharded.
     """
-    share, old = _shard_fraction(shape, replicas), _shard_fraction(shape, before or replicas)
+    share = _shard_fraction(shape, replicas)
+    old = _shard_fraction(shape, before or replicas)
     held = _role_bytes(shape, shape.tensor, _ep_ranks(shape), share)
     extra = _shard_bytes(shape, shape.tensor, old) if old != share else 0
     return _excess(shape, "a full replica", share, held, extra)
@@ -185,7 +188,8 @@ def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]
     - the bytes on the replica's most loaded GPU,
     - the additional bytes needed during resharding.
     """
-    role, shard = cache(partial(_role_bytes, shape)), cache(partial(_shard_bytes, shape))
+    role = cache(partial(_role_bytes, shape))
+    shard = cache(partial(_shard_bytes, shape))
     source = plan.source_layout or plan.layout
     old = {replica.replica: replica for replica in source.replicas}
     had = parts_by_replica(source, plan.source_holders)
@@ -194,8 +198,10 @@ def _needs(shape: JobShape, plan: Plan) -> Iterator[tuple[int, float, int, int]]
     for ep_group in plan.by_ep_group.values():
         slots = sum(replica.degree for replica in ep_group)
         for replica in ep_group:
-            number, share = replica.replica, shard_fraction(has[replica.replica])
-            held, extra = role(replica.degree, slots, share), 0
+            number = replica.replica
+            share = shard_fraction(has[replica.replica])
+            held = role(replica.degree, slots, share)
+            extra = 0
             if (
                 plan.recuts
                 and number in old

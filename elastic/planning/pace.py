@@ -83,7 +83,8 @@ NO_PIPELINE = Pipeline()
 
 def paces(shape: JobShape) -> tuple[float, ...]:
     """Return a replica's time per sample, indexed by TP degree. It is 0 at degree 0."""
-    measured, stages = dict(shape.calibration), set(shape.stage_works)
+    measured = dict(shape.calibration)
+    stages = set(shape.stage_works)
     from_full = (
         measured.get(degree, 1) * max(stage_pace(shape.counts, work, degree) for work in stages)
         for degree in range(shape.tensor, 0, -1)
@@ -99,7 +100,8 @@ def calibrated(shape: JobShape, measured: Iterable[tuple[int, float]]) -> JobSha
     compared with replicas at full TP, so both kinds are needed. Returns `shape` itself if its
     estimates are accurate.
     """
-    used, factors = paces(shape), dict(shape.calibration)
+    used = paces(shape)
+    factors = dict(shape.calibration)
     ratios: defaultdict[int, list[float]] = defaultdict(list)
     for degree, seconds in measured:
         ratios[degree].append(seconds / used[degree])

@@ -181,7 +181,8 @@ def available_workers(
     replicas = _replicas_of_size(shape, rows)
     at_risk = _ep_groups_at_risk(shape, replicas, rows)
     for replica in replicas:
-        row, held = rows.get(replica, ()), source.get(replica, ())
+        row = rows.get(replica, ())
+        held = source.get(replica, ())
         if len(row) == shape.tensor * shape.stages and replica not in at_risk:
             whole[replica] = row
             continue
@@ -217,11 +218,9 @@ def _replicas_of_size(shape: JobShape, rows: Mapping[int, Row]) -> Sequence[int]
     """
     if max(rows, default=0) < shape.replicas:
         return range(shape.replicas)
-    size, slots, workers = (
-        shape.ep_groups.size if shape.ep_groups else 1,
-        Counter[int](),
-        Counter[int](),
-    )
+    size = shape.ep_groups.size if shape.ep_groups else 1
+    slots = Counter[int]()
+    workers = Counter[int]()
     for replica, row in rows.items():
         slots[replica // size] += len(complete_slots(Counter(_slots(row)), shape.stages))
         workers[replica // size] += len(row)
@@ -340,7 +339,8 @@ def _slots_to_keep(
     """
     if not degree:
         return ()
-    there, holding = left.present, left.holding
+    there = left.present
+    holding = left.holding
     if len(complete := complete_slots(there, shape.stages)) == degree:
         return complete
     workers = chain(left.row, left.returned) if short else ()

@@ -86,7 +86,8 @@ class Obstacles(msgspec.Struct, frozen=True, omit_defaults=True):
             if obstacle:
                 why, _, remedy = obstacle.rstrip(".").rpartition("; ")
                 if not why:
-                    why, remedy = remedy, "change that, and start the job again"
+                    why = remedy
+                    remedy = "change that, and start the job again"
                 return Protection(level, why, remedy)
         return Protection(Level.REDUCED_TP)
 

@@ -40,7 +40,8 @@ class ReplicaSpeeds:
     """
 
     def __init__(self, plans: Mapping[int, Plan], pipeline: Pipeline = NO_PIPELINE) -> None:
-        self._plans, self._pipeline = plans, pipeline
+        self._plans = plans
+        self._pipeline = pipeline
         self._seconds: dict[int, dict[tuple[int, int], dict[Member, float]]] = {}
         self._batches: tuple[int, Mapping[int, tuple[ReplicaLayout, int]]] = (0, {})
         self.by_replica: dict[int, ReplicaSpeed] = {}

@@ -124,7 +124,8 @@ class Situation:
             return []
         gpus = Counter(device.node for device in self.admitted)
         busy = {member.device.node for member in self.previous.members} if self.previous else ()
-        surplus, spares = gpus.total() - ranks, []
+        surplus = gpus.total() - ranks
+        spares = []
         for node in self.bad_nodes:
             if node not in busy and 0 < gpus[node] <= surplus:
                 surplus -= gpus[node]

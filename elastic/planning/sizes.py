@@ -18,7 +18,8 @@ def range_of(planner: Planner, devices: int) -> ReplicaRange:
 
     A job without a configured range can only be scaled down.
     """
-    shape, fewest = planner.shape, planner.size_rules.fewest
+    shape = planner.shape
+    fewest = planner.size_rules.fewest
     spares = max(0, devices - shape.workers)
     return shape.scaling or ReplicaRange(shape.replicas, fewest, shape.replicas, spares)
 
@@ -27,7 +28,9 @@ def size_problem(planner: Planner, replicas: int) -> str:
     """Explain why the job cannot have this number of replicas and what to do, or return ""."""
     shape = planner.shape
     assert shape.scaling is not None
-    limits, together, restart = shape.scaling, planner.size_rules.together, "restart the job with"
+    limits = shape.scaling
+    together = planner.size_rules.together
+    restart = "restart the job with"
     if replicas == limits.first:
         return ""
     if limits.why_fixed:

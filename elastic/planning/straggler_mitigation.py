@@ -30,12 +30,14 @@ def kinds_of_work(planner: Planner, plan: Plan) -> dict[DeviceId, Hashable]:
     """Label each GPU by its workload, so that GPUs with equal work in a step get equal labels."""
     kinds: dict[DeviceId, Hashable] = {}
     known: dict[Hashable, list[int]] = {}
-    shape, stages = planner.shape, planner.shape.stage_works
+    shape = planner.shape
+    stages = planner.shape.stage_works
     has_experts = any(work.of(EXPERT) or work.of(EXPERT_BLOCK) for work in stages)
     for layout, samples in zip(plan.layout.replicas, planner.roles(plan), strict=True):
         if plan.guest_of(layout.replica) is not None:
             # Guests time an attention call, which padding makes equal on all ranks of a TP degree.
-            row, sizes = plan.rows[layout.replica], (layout.degree, plan.stages_of(layout.replica))
+            row = plan.rows[layout.replica]
+            sizes = (layout.degree, plan.stages_of(layout.replica))
             kinds |= {member.device: ("guest", at.stage, *sizes) for at, member in row}
             continue
         shards = None if layout.degree == shape.tensor else layout.replica
@@ -56,7 +58,9 @@ def speeds_by_devices(
 
     The unit of time is one multiplication on a healthy GPU.
     """
-    by_degree, stages, speeds = paces(shape), shape.stage_works, {}
+    by_degree = paces(shape)
+    stages = shape.stage_works
+    speeds = {}
     for replica in layout.replicas:
         slow = (
             slowness[member.device]

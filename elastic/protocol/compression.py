@@ -31,7 +31,8 @@ class _Table(NamedTuple):
     """What each row has beyond the length of the shortest."""
 
 
-_ITEMS, _TABLE = msgspec.msgpack.Decoder(list[Raw]), msgspec.msgpack.Decoder(_Table)
+_ITEMS = msgspec.msgpack.Decoder(list[Raw])
+_TABLE = msgspec.msgpack.Decoder(_Table)
 
 
 def compress(value: bytes) -> bytes:

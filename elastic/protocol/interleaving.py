@@ -65,7 +65,8 @@ def forward_order(count: int, chunks: int, stages: int, group: int) -> list[tupl
     Groups have `group` microbatches, as long as that leaves `stages` for each later one. Wherever
     Megatron accepts the group, this is its own order.
     """
-    order, first = list[tuple[int, int]](), 0
+    order = list[tuple[int, int]]()
+    first = 0
     for later in reversed(range(-(-count // group))):
         members = range(first, min(first + group, count - later * stages))
         order += [(microbatch, chunk) for chunk in range(chunks) for microbatch in members]

@@ -392,7 +392,8 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
         parallelism or optimizer resharding (`recuts`) record the replica count that this needs.
         """
         grid = self.ep_groups.replicas if self.ep_groups else self.most_replicas
-        moved, new = {member: old for old, member in self.movers}, set(self.newcomers)
+        moved = {member: old for old, member in self.movers}
+        new = set(self.newcomers)
         return {
             # An old position that another worker fills has a replica number beyond the grid.
             rank: SlotRef(old.replica % grid, old.slot)

@@ -85,9 +85,11 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
     )
     if old != new or _source_layout(base, plan.source_generation) != plan.source_layout:
         return None
-    rows, old_rows = plan.rows, base.rows
+    rows = plan.rows
+    old_rows = base.rows
     layouts = {replica.replica: replica for replica in base.layout.replicas}
-    shares, old_shares = _batch_sizes(plan), _batch_sizes(base)
+    shares = _batch_sizes(plan)
+    old_shares = _batch_sizes(base)
     kept = set(plan.kept_replicas)
     return PlanChange(
         **plan.decision_fields(),

@@ -126,7 +126,8 @@ class Recut:
 
         If `among` is given, only the old optimizer shards with those numbers are considered.
         """
-        target, own = self.after.get(rank), self.before.get(rank)
+        target = self.after.get(rank)
+        own = self.before.get(rank)
         if target is None or (
             own and (self._kind(own), own.part) == (self._kind(target), target.part)
         ):
@@ -150,7 +151,8 @@ class Recut:
         `number` is the index of that shard. Yields each sender with the slices of the model, such
         as KV groups or MLP columns, that it sends.
         """
-        stock, kind = self._stock[number], self._kind(target)
+        stock = self._stock[number]
+        kind = self._kind(target)
         is_same_cut = kind in stock and target.part and target.part.count == self._count
         if is_same_cut and number != _number(target):
             return

@@ -174,7 +174,8 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         The first version of this struct ended before `check`. Later fields are left out while they
         are unused, so that its workers compute the same digest.
         """
-        values, known = astuple(self), self.__struct_fields__.index("check")
+        values = astuple(self)
+        known = self.__struct_fields__.index("check")
         # Both copies have the same bytes, so older workers may ignore which one to read.
         ignored = self.__struct_fields__.index("reads_other_copies")
         values = values[:ignored] + values[ignored + 1 :] * any(values[ignored + 1 :])

@@ -61,7 +61,8 @@ def changed_coordinates(
     old: dict[Coordinate, Member] = {}
     new: dict[Coordinate, Member] = {}
     for replica in {**before, **after}:
-        row, now = before.get(replica, ()), after.get(replica, ())
+        row = before.get(replica, ())
+        now = after.get(replica, ())
         if row != now:
             # An unchanged assignment is usually the same object, and identity is faster to compare.
             after_ids = set(map(id, now))

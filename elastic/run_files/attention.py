@@ -201,7 +201,8 @@ def _lost_hardware(status: JobStatus) -> Iterator[str]:
 
 
 def _broken_hardware(status: JobStatus) -> Iterator[str]:
-    nodes, broken = dict[str, None](), []
+    nodes = dict[str, None]()
+    broken = []
     culprits = dict[str, None]()
     for gpu in status.lost_gpus:
         if gpu.fault:

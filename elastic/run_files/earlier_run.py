@@ -95,16 +95,21 @@ def read_earlier(run_dir: Path) -> EarlierRun | None:
     lives: dict[int, int] = {}
     on_disks: set[CheckpointId] = set()
     left_out: list[Range] = []
-    first_step, has_saved, is_rolled_back = None, False, False
+    first_step = None
+    has_saved = False
+    is_rolled_back = False
     journal = read_brief_journal(run_dir)
     for entry in journal.entries:
         has_saved |= isinstance(entry, CheckpointEntry | SnapshotWrittenEntry)
         match entry:
             case StartEntry():
-                begun, code = entry, entry.code or {}
+                begun = entry
+                code = entry.code or {}
                 stages = (entry.settings or {}).get(STAGES)
             case RestartEntry():
-                code, stages, update = entry.code or {}, entry.stages or None, None
+                code = entry.code or {}
+                stages = entry.stages or None
+                update = None
             case PlanEntry() if first_step is None:
                 first_step = entry.resume_step
             case TakenBackEntry() if entry.step <= (first_step or 0):
@@ -176,6 +181,7 @@ def _count_lives(lives: dict[int, int], members: Sequence[str]) -> None:
     """Raise each node's count of agent starts (`lives`) to the count that worker names encode."""
     for member in members:
         if found := _MEMBER.fullmatch(member):
-            node, incarnation = int(found[1]), int(found[2])
+            node = int(found[1])
+            incarnation = int(found[2])
             life = (incarnation - 1) // INCARNATIONS_PER_LIFE + 1
             lives[node] = max(life, lives.get(node, 0))

@@ -181,21 +181,25 @@ class IncidentHistory:
         if isinstance(sign, FailureEntry):
             return _of_failure(sign, self.loop)
         member = _member_of(sign)
-        device, at = _device_of(member), sign.at
+        device = _device_of(member)
+        at = sign.at
         program = "script" if self.sees_steps else "command"
         kind: str
         match sign:
             case HangEntry():
-                kind, cause = ErrorKind.HANG, f"training hung: {sign.reason}"
+                kind = ErrorKind.HANG
+                cause = f"training hung: {sign.reason}"
                 device = next(iter(sign.devices), None)
             case StalledEntry():
-                kind, cause = ErrorKind.HANG, f"training hung: {sign.reason}"
+                kind = ErrorKind.HANG
+                cause = f"training hung: {sign.reason}"
             case ScriptErrorEntry():
                 kind = ErrorKind.EXCEPTION
                 culprit = "everstep itself" if sign.is_everstep_bug else f"the {program}"
                 cause = f"{culprit} failed on {device}: {gist(sign.error)}"
             case AttemptFailedEntry():
-                kind, at = sign.kind, sign.detected_at
+                kind = sign.kind
+                at = sign.detected_at
                 verbs: dict[str, str] = {
                     ErrorKind.HANG: "hung",
                     ErrorKind.CONNECTION: "lost a connection",
@@ -206,7 +210,8 @@ class IncidentHistory:
                 kind = ErrorKind.STORAGE
                 cause = f"{device} cannot read the checkpoint: {gist(sign.reason)}"
             case CheckpointGivenUpEntry():
-                kind, cause = SAVE, f"the checkpoint was not saved: {gist(sign.reason)}"
+                kind = SAVE
+                cause = f"the checkpoint was not saved: {gist(sign.reason)}"
         return Incident(
             at=at,
             kind=kind,
@@ -313,7 +318,9 @@ def _of_failure(failure: FailureEntry, loop: str) -> Incident:
     )
     if failure.kind == FaultKind.NODE_LOST and found.device:
         # Each of the node's workers has an entry, but none of their GPUs is to blame.
-        found.device, found.uuid, found.log_file = found.device.partition("/")[0], None, None
+        found.device = found.device.partition("/")[0]
+        found.uuid = None
+        found.log_file = None
         found.cause = f"{found.device} was lost with all its GPUs: {gist(failure.evidence)}"
     return found
 
@@ -359,7 +366,8 @@ def _is_same(case: _Case, new: _Case) -> bool:
     """Return whether a new entry is about the same occurrence as `case`."""
     if case.failure_ids & new.failure_ids:
         return True
-    old, found = case.incident, new.incident
+    old = case.incident
+    found = new.incident
     if found.stopped_training and _has_stopped(case, new.generation):
         return True
     if not (old.stopped_training or found.stopped_training or found.kind == SAVE):
@@ -375,7 +383,8 @@ def _is_same(case: _Case, new: _Case) -> bool:
 
 def _repeats(case: _Case, new: _Case, sign: Sign) -> bool:
     """Return whether a new entry shows that the problem of `case` persists."""
-    old, found = case.incident, new.incident
+    old = case.incident
+    found = new.incident
     if isinstance(sign, CheckpointGivenUpEntry):
         return old.kind == SAVE and sign.failures > 1
     is_alike = new.first_sign in (case.first_sign, without_numbers(old.cause))
@@ -387,7 +396,8 @@ def _repeats(case: _Case, new: _Case, sign: Sign) -> bool:
 
 def _merge(case: _Case, new: _Case) -> None:
     """Add what another entry says about the same occurrence."""
-    old, found = case.incident, new.incident
+    old = case.incident
+    found = new.incident
     case.failure_ids |= new.failure_ids
     old.failed_at = found.failed_at or old.failed_at
     if found.stopped_training and not old.stopped_training:

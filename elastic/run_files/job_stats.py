@@ -92,7 +92,8 @@ Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
 """The journal entries that describe failures and their recoveries."""
 KEPT = 256
 """The number of recent journal entries about failures and recoveries that are kept."""
-MINUTE, HOUR = 60.0, 3600.0
+MINUTE = 60.0
+HOUR = 3600.0
 
 
 class NewerJournal(ValueError):
@@ -258,7 +259,8 @@ class JobStats:
     @property
     def trained(self) -> TrainedNotice | None:
         """The newest step of the running ranks, if it is still waiting for a snapshot."""
-        notice, plan = self._trained, self.plan
+        notice = self._trained
+        plan = self.plan
         if notice is None or plan is None or self.phase not in ("running", "quiescing"):
             return None
         is_ahead = self.line is None or notice.step > self.line["step"]
@@ -386,7 +388,8 @@ class JobStats:
             case SnapshotIntervalEntry():
                 self.snapshot_interval, self.snapshot_interval_cause = entry.steps, entry.cause
             case SnapshotCostEntry():
-                self.snapshot_cost, self.why_no_snapshots = entry, None
+                self.snapshot_cost = entry
+                self.why_no_snapshots = None
                 # The ranks may have disproved what the read of the script suspected.
                 self.obstacles = self.obstacles and replace(self.obstacles, snapshots="")
             case OwnFilesEntry():
@@ -397,7 +400,8 @@ class JobStats:
             case ScriptErrorEntry():
                 self.script_error = entry
             case UpdateAppliedEntry():
-                self.updated, self.update_problem = entry.settings, None
+                self.updated = entry.settings
+                self.update_problem = None
             case UpdateSkippedEntry():
                 self.update_problem = None
             case UpdateRefusedEntry():
@@ -493,7 +497,8 @@ class JobStats:
         else:
             self.updated = (entry.update or {}).get("settings", {})
             reason = "The job was restarted."
-        self.loop, self.update_problem = entry.loop or "everstep", None
+        self.loop = entry.loop or "everstep"
+        self.update_problem = None
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
         self.obstacles, self.checks, self.bans, self.retry = Obstacles.at(entry), {}, (), None
         self.workers = entry.workers or self.workers
@@ -513,7 +518,9 @@ class JobStats:
             self.history.hosts,
         ):
             known.clear()
-        self.active, self.slow_user_code, self.waits_until = 0, None, 0.0
+        self.active = 0
+        self.slow_user_code = None
+        self.waits_until = 0.0
         self.replicas = self.asked = self.kept = None
         self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
 
@@ -538,11 +545,17 @@ class JobStats:
         self.lost |= dict.fromkeys(entry.absent or (), entry)
 
     def _enter(self, condition: Condition, at: float, reason: str, phase: str) -> None:
-        self.condition, self.since, self.reason, self.phase = condition, at, reason, phase
+        self.condition = condition
+        self.since = at
+        self.reason = reason
+        self.phase = phase
 
     def _adopt(self, plan: PlanEntry) -> None:
-        self.plan, self.phase = plan, "rebuilding"
-        self.snapshot_interval, self.snapshot_cost, self.waits_until = 1.0, None, 0.0
+        self.plan = plan
+        self.phase = "rebuilding"
+        self.snapshot_interval = 1.0
+        self.snapshot_cost = None
+        self.waits_until = 0.0
         self.why_no_guests = plan.why_no_guests or None
         self.replicas = plan.full_replicas or None
         if not self.members:

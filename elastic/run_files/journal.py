@@ -222,7 +222,9 @@ class Recorder:
                         self._listener(self._trained)
 
     def _record_workers(self, at: float, agent: AgentRecord) -> None:
-        node, host, ready = agent.node, agent.host, tuple(map(str, agent.ready))
+        node = agent.node
+        host = agent.host
+        ready = tuple(map(str, agent.ready))
         gpus = {str(d): uuid for d, uuid in agent.gpus if self._gpus.get((host, str(d))) != uuid}
         degraded = tuple(map(str, agent.degraded))
         if gpus or self._workers.get(node) != (ready, degraded):
@@ -344,7 +346,8 @@ class Recorder:
                 # The first plan after a restart also rolls back, if only to step 0.
                 if self._is_restarted or entry.action == Action.RESTORE:
                     self._returns[entry.generation] = entry.resume_step
-                self.has_plan, self._is_restarted = True, False
+                self.has_plan = True
+                self._is_restarted = False
             case TakenBackEntry(step=step):
                 self._returns.pop(entry.generation, None)
                 # The entries about these steps describe runs that were discarded.
@@ -362,7 +365,8 @@ class Recorder:
         discarded = tuple(
             (entry.generation, entry.step) for entry in self.journaled.of(TakenBackEntry)
         )
-        newest, has_void = -1, False
+        newest = -1
+        has_void = False
         for line in self._recent_steps(discarded):
             if is_void(line.generation, line.step, discarded):
                 has_void = True

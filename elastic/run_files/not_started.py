@@ -25,7 +25,8 @@ def note_not_started(run_dir: Path, why: str) -> None:
 
 def why_not_started(run_dir: Path) -> str:
     """Return the note with its time, or "" if there is none or the job has started since."""
-    path, journal = run_dir / NOTE, run_dir / JOURNAL
+    path = run_dir / NOTE
+    journal = run_dir / JOURNAL
     with suppress(OSError):
         at = path.stat().st_mtime
         if not journal.exists() or journal.stat().st_mtime < at:

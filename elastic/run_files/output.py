@@ -24,7 +24,8 @@ from everstep.elastic.run_files.redaction import redacted
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-STDOUT, STDERR = 1, 2
+STDOUT = 1
+STDERR = 2
 ERRORS = "errors.log"
 """Name of the log with the tracebacks of everstep's own processes."""
 

@@ -17,7 +17,8 @@ from typing import TypeVar
 from everstep.elastic.run_files.output import log_error
 from everstep.elastic.run_files.redaction import redacted
 
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
+FIRST_PAUSE_SECONDS = 1.0
+LONGEST_PAUSE_SECONDS = 30.0
 QUIET_SECONDS = 600.0
 """The time without an error after which the next one counts as the first again."""
 Result = TypeVar("Result")
@@ -29,13 +30,15 @@ class Backoff:
     """The number of `errors` in a row, and the pause in `seconds` that follows the last one."""
 
     def __init__(self) -> None:
-        self.errors, self.seconds = 0, 0.0
+        self.errors = 0
+        self.seconds = 0.0
         self._last_at = -math.inf
 
     def add_error(self, now: float) -> None:
         """Count an error, and double the pause."""
         if now - self._last_at > QUIET_SECONDS:
-            self.errors, self.seconds = 0, 0.0
+            self.errors = 0
+            self.seconds = 0.0
         self.errors += 1
         self.seconds = min(2 * self.seconds or FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
         self._last_at = now
@@ -70,7 +73,8 @@ class ErrorLog:
 
 class _Contained:
     def __init__(self, errors: ErrorLog, side_job: str) -> None:
-        self._errors, self._side_job = errors, side_job
+        self._errors = errors
+        self._side_job = side_job
 
     def __enter__(self) -> None:
         return
@@ -87,7 +91,8 @@ async def keep_running(
     side_job: str, work: Callable[[], Awaitable[Result]], logs: Path | None = None
 ) -> Result:
     """Run `work` until it returns, and start it again with growing pauses whenever it raises."""
-    errors, backoff = ErrorLog(logs), Backoff()
+    errors = ErrorLog(logs)
+    backoff = Backoff()
     while True:
         with errors.contained(side_job):
             return await work()

@@ -54,7 +54,8 @@ class Progress(msgspec.Struct, frozen=True):
         """Return the progress as of a later step that is not committed yet, if there is one."""
         if trained is None or trained.step <= self.step:
             return self
-        last, left = (self.steps or 0) - 1, self.seconds_left
+        last = (self.steps or 0) - 1
+        left = self.seconds_left
         return msgspec.structs.replace(
             self,
             step=trained.step,
@@ -83,10 +84,12 @@ class RecentSteps:
 
     def progress(self, steps: int | None) -> Progress | None:
         """Return the progress toward `steps`, or None before the first step. Thread-safe."""
-        lines, validated = list(self._lines), self._validated[-2:] or [{}]
+        lines = list(self._lines)
+        validated = self._validated[-2:] or [{}]
         if not lines:
             return None
-        last, valid = lines[-1], validated[-1]
+        last = lines[-1]
+        valid = validated[-1]
         # The first step of a generation includes the recovery, and runs with cold caches.
         lines = [line for line in lines if line.get("generation") == last.get("generation")][1:]
         seconds = fmean([training_seconds(line) for line in lines] or [0])

@@ -79,7 +79,8 @@ def roll_back(
 
     Returns their new directories. Raises OSError, and may then be repeated.
     """
-    before, moved = read_record(save), []
+    before = read_record(save)
+    moved = []
     iterations = tuple((part.start + 1, part.stop) for part in merged(skips))
     # The generations of a new run directory begin anew.
     went_back_in = min(before.went_back_in, generation)

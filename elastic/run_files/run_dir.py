@@ -26,8 +26,10 @@ from everstep.elastic.run_files.lines import OpenFile, open_file, replace_file
 
 INPUTS = ("config.yaml", "faults.yaml", "model.json")
 """The files that the processes of a run read when they start or restart."""
-JOURNAL, STEPS = "journal.jsonl", "steps.jsonl"
-SUMMARY, CHECKPOINTS = "summary.json", "checkpoints"
+JOURNAL = "journal.jsonl"
+STEPS = "steps.jsonl"
+SUMMARY = "summary.json"
+CHECKPOINTS = "checkpoints"
 RECORDS = (JOURNAL, STEPS, SUMMARY)
 TRAINED = "trained.json"
 CODE_FILE = "code.zip"
@@ -49,7 +51,8 @@ def reserved(wanted: Path) -> Iterator[Path]:
     removed after the block if no run started in it. If it cannot be created, the preflight checks
     report why.
     """
-    path, is_made = wanted, False
+    path = wanted
+    is_made = False
     with suppress(OSError):
         wanted.parent.mkdir(parents=True, exist_ok=True)
         for number in count(2):
@@ -73,7 +76,8 @@ def held(path: Path) -> Iterator[None]:
     Raises RunDirTaken if another live launcher has the lock. If files cannot be locked or written
     there, the block runs without a lock. Raises OSError if an outage prevents its creation.
     """
-    lock, was_there = None, path.exists()
+    lock = None
+    was_there = path.exists()
     with raising_only_outages():
         path.mkdir(parents=True, exist_ok=True)
     with suppress(OSError):

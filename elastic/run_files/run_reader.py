@@ -159,7 +159,8 @@ class RunReader:
     def _is_step_next(self) -> bool:
         if not self._journal.waiting or not self._steps.waiting:
             return not self._journal.waiting
-        entry, line = self._journal.waiting[0], self._steps.waiting[0]
+        entry = self._journal.waiting[0]
+        line = self._steps.waiting[0]
         ahead = entry.at - self._time_of(line)
         if abs(ahead) < MOST_SKEW:
             if line.generation > self._generation:
@@ -175,7 +176,9 @@ class RunReader:
         first.at = self._last_at = self._time_of(first)
         if first.step <= self._newest:
             return
-        lines, step, generation = [first], first.step, first.generation
+        lines = [first]
+        step = first.step
+        generation = first.generation
         until = self._journal.waiting[0].at if self._journal.waiting else inf
         while (
             waiting

@@ -32,7 +32,10 @@ from everstep.elastic.run_files.output import worker_list
 from everstep.elastic.run_files.tail import Tail
 from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
 
-STARTS, RESTARTS, TRAINS, LEAVES = "starts", "restarts", "trains", "leaves"
+STARTS = "starts"
+RESTARTS = "restarts"
+TRAINS = "trains"
+LEAVES = "leaves"
 POLL_SECONDS = 0.2
 PART_BYTES = 256 << 10
 """The number of bytes read from a log at once. A longer line is split."""
@@ -94,7 +97,8 @@ class Repeats:
             self._in_stacks.discard(log)
         if self._is_of_stacks(log, line):
             return None
-        doing, message = self._doing.get(log, STARTS), _PREFIX.sub("", line)
+        doing = self._doing.get(log, STARTS)
+        message = _PREFIX.sub("", line)
         if doing == LEAVES or self._is_old_warning(log, message):
             return None
         if doing == RESTARTS and self._is_argument(log, line):
@@ -182,7 +186,8 @@ class WorkerLogs:
         while has_more:
             has_more = False
             for path in self._offsets:
-                part, now = self._next_part(path, is_last or path in finished), time.monotonic()
+                part = self._next_part(path, is_last or path in finished)
+                now = time.monotonic()
                 has_more |= bool(part)
                 lines = part.decode(errors="replace").removesuffix("\n").split("\n") if part else []
                 shown = (self._repeats.shown(path.name, line, now) for line in lines)
@@ -233,7 +238,9 @@ def passed_on(
     The block gets a non-blocking function for adding its own lines. On exit, the remaining lines
     are written, unless `write` makes no progress for `patience` seconds.
     """
-    is_over, said, writes = threading.Event(), queue.SimpleQueue[str](), [0]
+    is_over = threading.Event()
+    said = queue.SimpleQueue[str]()
+    writes = [0]
 
     def follow() -> None:
         is_last = False

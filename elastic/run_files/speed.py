@@ -34,15 +34,19 @@ def speed_of(lines: Sequence[StepLine]) -> Speed:
     for line in lines:
         if (took := training_seconds(line)) <= 0:
             continue
-        tokens, seconds = tokens + line.get("tokens", 0), seconds + took
+        tokens = tokens + line.get("tokens", 0)
+        seconds = seconds + took
         if not (gpus := line.get("gpus")):
             continue
-        gpu_tokens, gpu_seconds = gpu_tokens + line["tokens"], gpu_seconds + took * gpus
+        gpu_tokens = gpu_tokens + line["tokens"]
+        gpu_seconds = gpu_seconds + took * gpus
         if not (done := line.get("flops")):
             continue
-        flops, flop_seconds = flops + done, flop_seconds + took * gpus
+        flops = flops + done
+        flop_seconds = flop_seconds + took * gpus
         if peak := line.get("peak_flops"):
-            used, possible = used + done, possible + took * gpus * peak
+            used = used + done
+            possible = possible + took * gpus * peak
     ratios = (tokens, seconds), (gpu_tokens, gpu_seconds), (flops / TERA, flop_seconds)
     return Speed(*(part / whole if whole else None for part, whole in (*ratios, (used, possible))))
 

@@ -44,7 +44,8 @@ class SpikeHistory:
             case RollbackEntry():
                 self.skipped = merged((*self.skipped, *entry.skipped))
                 if not entry.only_skips:
-                    self.rollbacks, self.latest_rollback = self.rollbacks + 1, entry
+                    self.rollbacks = self.rollbacks + 1
+                    self.latest_rollback = entry
             case TakenBackEntry() if self.since is not None and entry.step <= self.since:
                 self.since = None
 

@@ -193,7 +193,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
     `steps` is the total number of steps that the job is to train.
     """
     condition, since, reason = _condition(stats, now)
-    plan, line = stats.plan, stats.line
+    plan = stats.plan
+    line = stats.line
     saved = max(stats.saved.values(), key=attrgetter("at"), default=None)
     failed = max(stats.failed_saves.values(), key=attrgetter("at"), default=None)
     seconds = stats.time_breakdown.seconds(now)
@@ -208,7 +209,8 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         for slot, worker in stats.members.items()
         if worker and slot.startswith(slowest)
     )
-    copies, error = plan.snapshot_copies or None if plan else None, stats.script_error
+    copies = plan.snapshot_copies or None if plan else None
+    error = stats.script_error
     copies = 0 if stats.why_no_snapshots or not stats.sees_steps else copies
     when = f"in step {error.step} " if error and stats.sees_steps else ""
     present = {f"node{node}" for node, workers in stats.ready.items() if workers}

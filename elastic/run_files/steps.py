@@ -211,7 +211,8 @@ class StepAssembler:
         return next((p for p in later if p.snapshots and report.step < p.resume_step), None)
 
     def _is_due(self, step: int) -> bool:
-        reports, plans = self._reports[step], self._step_plans[step]
+        reports = self._reports[step]
+        plans = self._step_plans[step]
         newest = next(reversed(reports.values()))
         if newest.awaited and newest.sharded_digest is None:
             at_once = (report for report in reports.values() if report.awaited)
@@ -272,10 +273,8 @@ class StepAssembler:
 
     def _seconds(self, reports: Sequence[StepDone]) -> float:
         """Return the seconds since the previous commit, or for the first step, since it began."""
-        before, self._committed_at = (
-            self._committed_at,
-            {report.member: report.at for report in reports},
-        )
+        before = self._committed_at
+        self._committed_at = {report.member: report.at for report in reports}
         # Host clocks may differ, so use one rank's two times whenever a rank has both.
         if not before:
             first = min(reports, key=attrgetter("member"))

@@ -151,7 +151,8 @@ def summarize_failures(
     """Return the summary's entry for each failure, in order of detection."""
     plans = _ByGeneration(_of(PlanEntry, entries))
     resumed = _ByGeneration(_of(ResumedEntry, entries))
-    found, first = [], dict[int, FailureEntry]()
+    found = []
+    first = dict[int, FailureEntry]()
     for entry in _failures(entries):
         # Failures that one plan handles follow from the first of them, or share its cause.
         before = first.setdefault(entry.generation, entry) if entry.placed else entry

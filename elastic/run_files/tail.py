@@ -64,7 +64,8 @@ class Tail:
     ) -> None:
         self._is_known = is_known
         self._skips_to_end = False
-        self._path, self._kind = path, kind
+        self._path = path
+        self._kind = kind
         self._decoder: msgspec.json.Decoder[Any] = (
             ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
         )

@@ -330,7 +330,8 @@ class TimeBreakdown:
     # Entries.
 
     def _plan(self, plan: PlanEntry) -> None:
-        batch, deferred = sum(plan.batch_split), plan.deferred_samples or 0
+        batch = sum(plan.batch_split)
+        deferred = plan.deferred_samples or 0
         defers = deferred > 0 or isinstance(plan.first_sample, int)
         self._batch = max(self._batch, batch + deferred)
         share = batch / self._batch if defers else 1.0
@@ -350,7 +351,8 @@ class TimeBreakdown:
         self._marks.append(_Mark(plan.at, State.REBUILD, dropped))
 
     def _commit(self, line: StepLine) -> None:
-        step, last = line["step"], self._next.step if self._next is not None else None
+        step = line["step"]
+        last = self._next.step if self._next is not None else None
         if not self._has_begun or step <= (
             last if last is not None else self._worth[WORK].stop - 1
         ):
@@ -364,7 +366,8 @@ class TimeBreakdown:
         if varied and varied[0] <= (samples := line.get("samples") or 0) <= varied[1]:
             strength = strength._replace(share=samples / self._batch)
         elif varied:
-            strength, defers = strength._replace(share=1.0), False
+            strength = strength._replace(share=1.0)
+            defers = False
         if self._workloads.is_warm_up(line["step"]):
             strength = strength._replace(is_warm_up=True)
         batch = self._batch if defers else line.get("samples") or self._batch
@@ -507,7 +510,8 @@ class TimeBreakdown:
             times = list(accumulate(times, max))
         work = list(map(sub, times[1:], times))
         productive = self._measure(work, strength)
-        rest, none = list(map(sub, work, productive)), [0.0] * len(work)
+        rest = list(map(sub, work, productive))
+        none = [0.0] * len(work)
         degraded, slow = (none, rest) if strength.has_all else (rest, none)
         for state, seconds in zip(WORTH, (productive, degraded, slow), strict=True):
             self._totals[state] += sum(seconds)
@@ -522,7 +526,8 @@ class TimeBreakdown:
         Also returns the job's activity at the time `until`, where the intervals end.
         """
         spans: list[tuple[State, float]] = []
-        state, since = self._state, self._settled_to
+        state = self._state
+        since = self._settled_to
         for mark in sorted(self._marks, key=itemgetter(0)):
             if mark.at > until:
                 break

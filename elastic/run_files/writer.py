@@ -126,7 +126,8 @@ class LineWriter:
     def take_dropped(self) -> Dropped:
         """Return how many lines were dropped since the last call."""
         with self._lock:
-            dropped, self._dropped = self._dropped, Dropped()
+            dropped = self._dropped
+            self._dropped = Dropped()
         return dropped
 
     def _first(self) -> WaitingLine | WaitingCut | None:

@@ -131,7 +131,8 @@ def answer(
     doubling its size up to `up_to` GPUs. Raises ValueError for bad input, before anything is
     simulated.
     """
-    shape, together = scenario.shape, rules_of(scenario.on_megatron).replicas_together
+    shape = scenario.shape
+    together = rules_of(scenario.on_megatron).replicas_together
     if not 0 <= target <= 1:
         raise ValueError(f"--target {target:g} must be from 0 to 1, such as 0.95.")
     if not 0 <= price < inf:

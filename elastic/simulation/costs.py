@@ -20,8 +20,13 @@ COMPILING = 44 / 150
 """The first step's share of `Costs.cold_rank`. The rest is mainly CUDA's (TrainMover, 4.1)."""
 
 # The parts of a restart, in seconds. `SOURCES` says where they come from.
-_IMPORTS, _COMMUNICATORS, _SET_UP, _LOAD_SHARED, _LOAD_LOCAL = 20, 65, 108, 94, 5
-_RESTART_AT_98K, _WARM_SWAP = 600, 20
+_IMPORTS = 20
+_COMMUNICATORS = 65
+_SET_UP = 108
+_LOAD_SHARED = 94
+_LOAD_LOCAL = 5
+_RESTART_AT_98K = 600
+_WARM_SWAP = 20
 RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 

@@ -29,17 +29,20 @@ def changes(scenario: Scenario, failures: Sequence[Failure], size: int) -> Itera
 
     A GPU that has already failed is not subtracted again.
     """
-    total, end = scenario.gpus, scenario.days * DAY
+    total = scenario.gpus
+    end = scenario.days * DAY
     events = [(failure.at, True, failure) for failure in failures if failure.gpu < total]
     events += [(e.at + e.seconds, False, e) for _, _, e in events if e.seconds and e.gpus]
     outages: defaultdict[int, list[int]] = defaultdict(list)  # by block, a bit mask of GPUs each
     for at, fails, failure in sorted(event for event in events if event[0] < end):
-        first, stop = failure.gpu, min(total, failure.gpu + failure.gpus)
+        first = failure.gpu
+        stop = min(total, failure.gpu + failure.gpus)
         if not failure.gpus:
             yield Change(at, first // size, 0, 0, failure)
             continue
         for block in range(first // size, (stop - 1) // size + 1):
-            start, masks = block * size, outages[block]
+            start = block * size
+            masks = outages[block]
             mask = (1 << min(size, stop - start)) - (1 << max(0, first - start))
             if not fails:
                 masks.remove(mask)

@@ -65,7 +65,8 @@ def simulate(
     timeline: bool = False,
 ) -> dict[Policy, Result]:
     """Simulate each of these recovery policies that can run the job, on the same `failures`."""
-    changes_of, results = cache(lambda size: list(changes(scenario, failures, size))), {}
+    changes_of = cache(lambda size: list(changes(scenario, failures, size)))
+    results = {}
     for policy in (candidate for candidate in policies if not why_not(scenario, candidate)):
         job = strategy(scenario, policy)
         results[policy] = _Run(scenario, job, timeline).play(changes_of(job.block))
@@ -88,17 +89,26 @@ class _Run:
     """The state of the simulated job as time passes."""
 
     def __init__(self, scenario: Scenario, job: Strategy, timeline: bool) -> None:
-        self._scenario, self._job, self._costs = scenario, job, scenario.all_costs
+        self._scenario = scenario
+        self._job = job
+        self._costs = scenario.all_costs
         self._pauses = scenario.batch is Batch.PAUSE
         self._seconds = dict.fromkeys(("training", *LOSSES), 0.0)
-        self._stretches, self._interruptions = [_Stretch()], 0
+        self._stretches = [_Stretch()]
+        self._interruptions = 0
         self._timeline: list[tuple[float, Layout]] = []
-        self._records, self._layout, self._replan_after_stall = timeline, Layout(), False
+        self._records = timeline
+        self._layout = Layout()
+        self._replan_after_stall = False
         self._throughput = 0.0
-        self._now, self._gpus_out, self._last_was_repair = 0.0, 0, False
-        self._stall_cause, self._stall_end = "", 0.0
+        self._now = 0.0
+        self._gpus_out = 0
+        self._last_was_repair = False
+        self._stall_cause = ""
+        self._stall_end = 0.0
         self._unrecovered: set[Failure] = set()  # the failures since the job last trained
-        self._most_replicas, self._replica_back_at = scenario.shape.replicas, inf
+        self._most_replicas = scenario.shape.replicas
+        self._replica_back_at = inf
         self._allocations = Allocations(scenario, job.own_start, is_job_array=job.is_job_array)
         # For a job that cannot train: when it could start again, and the work that it must repeat.
         self._earliest_start = 0.0
@@ -126,7 +136,8 @@ class _Run:
         The simulation knows only how many GPUs are idle, so it treats the highest-numbered GPUs as
         the idle ones.
         """
-        at_work, hits = self._layout.gpus + self._gpus_out, []
+        at_work = self._layout.gpus + self._gpus_out
+        hits = []
         for _, block, before, after, failure, _ in simultaneous:
             if before != after:
                 self._job.note(block, before, after)
@@ -141,7 +152,8 @@ class _Run:
         If `hits` is empty, a repaired GPU may let the job grow. A failed GPU that counted as idle
         may still shrink it.
         """
-        job, before = self._job, self._layout
+        job = self._job
+        before = self._layout
         if hits and before.throughput:
             self._interrupt(hits)
         self._last_was_repair = not hits
@@ -166,7 +178,9 @@ class _Run:
 
     def _interrupt(self, hits: Sequence[Failure]) -> None:
         """Stall for a recovery. A failure during a stall restarts the recovery."""
-        job, costs, layout = self._job, self._costs, self._layout
+        job = self._job
+        costs = self._costs
+        layout = self._layout
         self._interruptions += 1
         self._unrecovered.update(hits)
         failures = self._unrecovered or {Failure(self._now, 0, 1, inf)}
@@ -225,7 +239,8 @@ class _Run:
         self._earliest_start = self._now + costs.save + costs.write + costs.requeue
         self._to_repeat = 0.0
         self._start(cause, self._earliest_start, costs.restart)
-        self._most_replicas, self._replica_back_at = self._scenario.shape.replicas, inf
+        self._most_replicas = self._scenario.shape.replicas
+        self._replica_back_at = inf
         self._job.adopt(Layout())  # No process stays warm.
         self._adopt(self._possible() if self._allocations.can_begin(self._gpus_out) else Layout())
 
@@ -258,7 +273,8 @@ class _Run:
             if self._replan_after_stall and end >= self._stall_end:
                 self._catch_up()
             if end == self._replica_back_at:
-                self._most_replicas, self._replica_back_at = self._scenario.shape.replicas, inf
+                self._most_replicas = self._scenario.shape.replicas
+                self._replica_back_at = inf
                 self._replan_after_stall = end < self._stall_end
                 self._decide(())
             if end in (self._stall_end, self._allocations.ends_at):
@@ -289,7 +305,8 @@ class _Run:
             self._stall_end = self._now
 
     def _result(self) -> Result:
-        seconds, save = self._seconds, self._costs.save
+        seconds = self._seconds
+        save = self._costs.save
         rollbacks = sum(stretch.is_rolled_back for stretch in self._stretches)
         write = self._job.write
         between = sum(stretch.seconds for stretch in self._stretches) / max(1, rollbacks)
@@ -300,7 +317,8 @@ class _Run:
             unwritten = min(write, stretch.seconds) if stretch.is_rolled_back else 0.0
             cycles, tail = divmod(stretch.seconds - unwritten, cycle) if cycle else (0.0, 0.0)
             redone = tail + unwritten if stretch.is_rolled_back else 0.0
-            kept, speed = stretch.seconds - cycles * save - redone, stretch.work / stretch.seconds
+            kept = stretch.seconds - cycles * save - redone
+            speed = stretch.work / stretch.seconds
             seconds["saves"] += cycles * save
             seconds["redone"] += redone
             seconds["degraded"] += kept * (1 - speed)

@@ -35,8 +35,11 @@ class EverstepEstimate:
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
-        self._shape, self.block, self._healthy_gpus = shape, shape.tensor, scenario.gpus
-        self._best, memory = _EverstepChoice(shape).best, memory_fit(shape)
+        self._shape = shape
+        self.block = shape.tensor
+        self._healthy_gpus = scenario.gpus
+        self._best = _EverstepChoice(shape).best
+        memory = memory_fit(shape)
         lowest_that_fits = next(filter(memory.fits, range(1, shape.tensor + 1)))
         self._lowest = max(scenario.lowest_degree, lowest_that_fits)
         # Whether workers can change replicas, which requires holding two states at once.
@@ -73,8 +76,10 @@ class EverstepEstimate:
         This consolidation puts the TP group of each stage that has the fewest GPUs into one
         replica, the group with the second fewest into the next, and so on.
         """
-        shape, empty = self._shape, max(0, self._empty_groups)
-        dropped, left_over = min(shape.replicas, ceil(empty / shape.stages)), -empty % shape.stages
+        shape = self._shape
+        empty = max(0, self._empty_groups)
+        dropped = min(shape.replicas, ceil(empty / shape.stages))
+        left_over = -empty % shape.stages
         # The healthy groups that are left over are split, to make one more replica of a low degree.
         splits = left_over and (self._moves or empty == 1)
         split = shape.tensor // ceil(shape.stages / left_over) if splits else 0
@@ -100,7 +105,8 @@ class _EverstepChoice:
     """A cached search for the fastest layout on everstep's loop, shared by all random seeds."""
 
     def __init__(self, shape: JobShape) -> None:
-        self._shape, self._model = shape, throughput_model(shape, {})
+        self._shape = shape
+        self._model = throughput_model(shape, {})
         self.best = cache(self._best)
 
     def _best(self, dropped: int, split: int, slots: int, at_most: tuple[int, ...]) -> Layout:
@@ -113,7 +119,9 @@ class _EverstepChoice:
         - `slots` is the highest sum of TP degrees that the healthy GPUs allow, if TP groups may
           span nodes.
         """
-        shape, replicas, left = self._shape, Counter[int](), self._shape.replicas - dropped
+        shape = self._shape
+        replicas = Counter[int]()
+        left = self._shape.replicas - dropped
         for degree, count in enumerate((*at_most, left)):
             replicas[degree] = min(count, left) - replicas.total()
         replicas[0] = dropped
@@ -134,7 +142,8 @@ class _EverstepChoice:
         return max(layouts, key=lambda layout: layout.throughput, default=Layout())
 
     def _throughput(self, replicas: Counter[int]) -> float:
-        shape, model = self._shape, self._model
+        shape = self._shape
+        model = self._model
         if (ep_groups := shape.ep_groups) is None:
             return model.throughput({ReplicaKind(d): count for d, count in replicas.items()})
         # The reduced-TP and dropped replicas are spread evenly over the EP or CP groups.
@@ -211,20 +220,26 @@ class _MegatronChoice:
             [it for it in each if it.degree >= lowest_degree] for each in fitting_sizes(shape)
         ]
         self._sizes = cache(lambda whole: [best_first(shape, whole, sizes) for sizes in fitting])
-        self._shape, self._linked, self._fastest = shape, linked, cache(self._best)
+        self._shape = shape
+        self._linked = linked
+        self._fastest = cache(self._best)
         self.layouts = lru_cache(maxsize=2**14)(self._layouts)
 
     def _layouts(self, counts: tuple[int, ...]) -> Layouts:
         """Return the layout if `counts[n]` domains have `n` healthy GPUs."""
-        shape, domains = self._shape, +Counter(dict(enumerate(counts)))
+        shape = self._shape
+        domains = +Counter(dict(enumerate(counts)))
         together = rules_of(shape).replicas_together
         blocks = together * shape.stages * shape.tensor // self._linked
         whole = _take(domains, self._linked, blocks, shape.replicas // together)
         if shape.rules.tensor_across_nodes:
             domains = Counter([sum(gpus * count for gpus, count in domains.items())])
-        vacant, options = shape.replicas // together - whole, [self._fastest(whole * together, ())]
+        vacant = shape.replicas // together - whole
+        options = [self._fastest(whole * together, ())]
         for sizes in self._sizes(whole * together) if vacant and whole else ():
-            free, left, guests = domains.copy(), vacant, []
+            free = domains.copy()
+            left = vacant
+            guests = []
             for size in sizes:
                 if count := _take(free, size.degree, size.replicas * size.stages, left):
                     guests.append((size, count))
@@ -239,7 +254,8 @@ class _MegatronChoice:
 
     def _best(self, whole: int, possible: tuple[tuple[GuestSize, int], ...]) -> Layout:
         """Return the fastest layout, using no more guests than that speed needs."""
-        shape, guests = self._shape, [size for size, count in possible for _ in range(count)]
+        shape = self._shape
+        guests = [size for size, count in possible for _ in range(count)]
         if whole < fewest_replicas(shape) or whole_memory_problem(shape, whole):
             return Layout()
         numbers = range(1, len(guests) + 1)

@@ -15,7 +15,8 @@ from typing import NamedTuple, Self
 
 from numpy.random import Generator
 
-HOUR, DAY = 3600.0, 86400.0
+HOUR = 3600.0
+DAY = 86400.0
 
 
 class Scope(StrEnum):
@@ -86,7 +87,8 @@ class Poisson:
         """Yield random failures up to the time `end`, for a cluster of the given size."""
         per_weight = self.rate / 1000 / DAY * gpus / 8 / sum(cause.weight for cause in self.causes)
         for _, weight, scope, hours, sigma in self.causes:
-            rate, median = per_weight * weight, hours * HOUR
+            rate = per_weight * weight
+            median = hours * HOUR
             lengths = median * rng.lognormal(0, sigma, rng.poisson(rate * end))
             # The chance that an outage is under way at time 0 is proportional to its length.
             ongoing = rng.poisson(rate * median * exp(sigma**2 / 2))

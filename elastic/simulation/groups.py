@@ -24,8 +24,10 @@ def across_replicas(shape: JobShape, replicas: int) -> int:
 def inside_replica(shape: JobShape, tensor: int, stages: int) -> int:
     """Return the groups that a replica of this size can keep while it has all its ranks."""
     rules = rules_of(shape)
-    model, pipeline = tensor * stages > 1, 2 * (stages > 1)
-    context, experts = rules.context > 1, 3 * (rules.replicas_together > rules.context)
+    model = tensor * stages > 1
+    pipeline = 2 * (stages > 1)
+    context = rules.context > 1
+    experts = 3 * (rules.replicas_together > rules.context)
     return (tensor > 1) + model + pipeline + context + experts
 
 

@@ -75,7 +75,8 @@ def megatron_layout(
     shape: JobShape, whole: int, guests: Iterable[GuestSize], throughput: float
 ) -> Layout:
     """Build a layout of Megatron's loop from its number of full replicas and its guests."""
-    replicas, gpus = Counter({shape.tensor: whole}), whole * shape.tensor * shape.stages
+    replicas = Counter({shape.tensor: whole})
+    gpus = whole * shape.tensor * shape.stages
     counted = sorted(Counter(guests).items(), reverse=True)
     for size, count in counted:
         replicas[size.degree] += count * size.replicas
@@ -120,7 +121,8 @@ class Cluster(ABC):
         used = [device for gpu, device in enumerate(self._devices) if gpu not in left_over]
         self.preferred = preferred_devices(shape, used)
         at_home = workers_on_preferred_devices(shape, self._workers, self.preferred)
-        self._full, self._spares = Placement(at_home.whole, {}, (), ()), at_home.idle
+        self._full = Placement(at_home.whole, {}, (), ())
+        self._spares = at_home.idle
         self.without = lru_cache(maxsize=4096)(self._without)
 
     def workers(self, lost: Set[int] = frozenset()) -> dict[DeviceId, Member]:
@@ -178,8 +180,11 @@ class OwnLoopCluster(Cluster):
         self._full_layout = layout_of(shape, None, self._full)
 
     def _without(self, lost: frozenset[int]) -> Layouts:
-        shape, preferred, workers = self._shape, self.preferred, self.workers(lost)
-        healthy, gone = set(workers.values()), (self._devices[gpu] for gpu in lost)
+        shape = self._shape
+        preferred = self.preferred
+        workers = self.workers(lost)
+        healthy = set(workers.values())
+        gone = (self._devices[gpu] for gpu in lost)
         ranks = [self._ranks[device] for device in gone if device in self._ranks]
         spares = healthy.intersection(self._spares)
         first = choose(
@@ -187,13 +192,15 @@ class OwnLoopCluster(Cluster):
         )
         if isinstance(first, NoPlan):
             return Layouts()
-        final, idle = first, healthy - _placed(first)
+        final = first
+        idle = healthy - _placed(first)
         available = survivors_in_place(shape, first.placement.rows, (), idle, preferred)
         # Idle workers hold no state, so a second plan may place them where the first could not.
         if len(first.placement.rows) < shape.replicas or shape.rules.tensor_across_nodes:
             second = choose(shape, available, {})
             if isinstance(second, Choice) and idle & _placed(second):
-                final, idle = second, healthy - _placed(second)
+                final = second
+                idle = healthy - _placed(second)
                 available = survivors_in_place(shape, second.placement.rows, (), idle, preferred)
         if consolidated := consolidate(shape, available, {}):
             final = consolidated.choice
@@ -208,7 +215,9 @@ class OwnLoopCluster(Cluster):
 
 def megatron_cluster(scenario: Scenario, shape: JobShape) -> Cluster:
     """Return the scenario's cluster as the agents would describe it, with its NVLink domains."""
-    gpus, domain, host = scenario.gpus, scenario.domain, scenario.host
+    gpus = scenario.gpus
+    domain = scenario.domain
+    host = scenario.host
     if scenario.hosts == 1:
         return MegatronCluster(shape, gpus, host)
     shape = shape.with_megatron(fabrics=scenario.fabrics(gpus))
@@ -235,7 +244,8 @@ class PlannedLayouts:
     block = 1
 
     def __init__(self, cluster: Cluster) -> None:
-        self._cluster, self._lost = cluster, set[int]()
+        self._cluster = cluster
+        self._lost = set[int]()
 
     def note(self, block: int, before: int, after: int) -> None:
         """Record that a GPU has failed or returned."""

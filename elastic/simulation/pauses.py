@@ -29,8 +29,10 @@ class Pauses:
     """
 
     def __init__(self, scenario: Scenario) -> None:
-        self._scenario, self._shape = scenario, scenario.on_megatron
-        self._costs, self._tried = scenario.all_costs, _share_tried_in_place(scenario)
+        self._scenario = scenario
+        self._shape = scenario.on_megatron
+        self._costs = scenario.all_costs
+        self._tried = _share_tried_in_place(scenario)
         self._groups = groups.of_job(self._shape)
         self._warm = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
@@ -41,7 +43,8 @@ class Pauses:
 
     def after_failures(self, hits: Collection[Failure], before: Layout, after: Layout) -> float:
         """Record the loss of the processes that `hits` end, and return the pause."""
-        costs, rules = self._costs, rules_of(self._shape)
+        costs = self._costs
+        rules = rules_of(self._shape)
         if any(not hit.gpus for hit in hits):
             self._warm = 0
             # A rank that crashes takes its worker along, and the new one tests its GPU.
@@ -76,7 +79,8 @@ class Pauses:
 
     def _in_place(self, before: Layout, after: Layout, *, is_cold: bool) -> float:
         """Return the time of a successful attempt in which some rank connects all its groups."""
-        costs, seconds = self._costs, self._costs.in_place
+        costs = self._costs
+        seconds = self._costs.in_place
         if is_cold:
             seconds += costs.cold_rank
         elif any(guest.degree < self._shape.tensor for guest in _new_guests(before, after)):
@@ -110,7 +114,8 @@ class Pauses:
         return self._costs.rank_restart + max(0.0, self._link(layout) - unused)
 
     def _with_fallbacks(self, in_place: float, layout: Layout) -> float:
-        costs, restart = self._costs, self._restart(layout)
+        costs = self._costs
+        restart = self._restart(layout)
         attempt = in_place + costs.fallback * (costs.failed_attempt + restart - in_place)
         return self._tried * attempt + (1 - self._tried) * restart
 

@@ -106,17 +106,22 @@ class EverstepLoop(Strategy):
     can_requeue_to_grow = False
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
-        costs, self._shape = scenario.all_costs, shape
+        costs = scenario.all_costs
+        self._shape = shape
         source = (
             PlannedLayouts(own_loop_cluster(scenario, shape))
             if scenario.asks_planner
             else EverstepEstimate(scenario, shape)
         )
-        self.block, self.note, self._layouts = source.block, source.note, source.layouts
+        self.block = source.block
+        self.note = source.note
+        self._layouts = source.layouts
         self.detect = costs.detection(costs.hang)
-        self.restart, self.write = costs.restart, costs.write
+        self.restart = costs.restart
+        self.write = costs.write
         self.recovery = self.rejoin = costs.nccl + costs.warm_up + costs.reshard
-        self.step_ratio, self._gain = costs.everstep_ratio, 0.0
+        self.step_ratio = costs.everstep_ratio
+        self._gain = 0.0
         # As in `controller.own_loop.job`, a second plan must pay off before the next failure.
         self._least_gain = (self.rejoin + costs.step) * scenario.failures_per_second
 
@@ -128,20 +133,25 @@ class EverstepLoop(Strategy):
         first, final = self._layouts()
         gain = max(0.0, final.throughput - first.throughput)
         if gain < self._least_gain:
-            final, gain = first, 0.0
+            final = first
+            gain = 0.0
         # Failures that were consolidated earlier stay consolidated, and cost no further stall.
-        self.second_stall, self._gain = self.rejoin if gain > self._gain else 0.0, gain
+        self.second_stall = self.rejoin if gain > self._gain else 0.0
+        self._gain = gain
         return final
 
     def grows(self, present: Layout, possible: Layout) -> bool:
         return possible.degrees != present.degrees
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
-        shape, ep_groups = self._shape, self._shape.ep_groups
+        shape = self._shape
+        ep_groups = self._shape.ep_groups
         running = sum(count for _, count in present.degrees)
-        copies, shards = running, 1
+        copies = running
+        shards = 1
         if count := shard_count(running, shape.optimizer_copies):
-            copies, shards = shape.optimizer_copies, count
+            copies = shape.optimizer_copies
+            shards = count
         elif ep_groups and ep_groups.atoms:
             copies = -(-running // ep_groups.size) + ep_groups.mirrors
             shards = max(1, ep_groups.size // (1 + ep_groups.mirrors))
@@ -159,21 +169,28 @@ class MegatronLoop(Strategy):
     """
 
     def __init__(self, scenario: Scenario, shape: JobShape) -> None:
-        costs, self._scenario, self._shape = scenario.all_costs, scenario, shape
+        costs = scenario.all_costs
+        self._scenario = scenario
+        self._shape = shape
         source = (
             PlannedLayouts(megatron_cluster(scenario, shape))
             if scenario.asks_planner
             else MegatronEstimate(scenario, shape)
         )
-        self.block, self.note, self._layouts = source.block, self._note, source.layouts
+        self.block = source.block
+        self.note = self._note
+        self._layouts = source.layouts
         self.is_job_array = scenario.job_array
         self._source = source
         self._healthy: dict[int, int] = {}
         self.detect = costs.detection(costs.hang)
-        self.restart, self.write = costs.restart, costs.write
+        self.restart = costs.restart
+        self.write = costs.write
         self._nodes = scenario.nodes
-        self.has_snapshots, self.interval = scenario.snapshots, scenario.megatron_interval
-        self._pauses, self.rejoin = Pauses(scenario), costs.save + costs.restart
+        self.has_snapshots = scenario.snapshots
+        self.interval = scenario.megatron_interval
+        self._pauses = Pauses(scenario)
+        self.rejoin = costs.save + costs.restart
         self._recent = deque[float](maxlen=RECENT_PAUSES)
         every = scenario.snapshot_interval
         saved = scenario.snapshot_cost * (1 - 1 / every)
@@ -233,7 +250,8 @@ class MegatronLoop(Strategy):
 
         The rules are the controller's. GPUs that it refuses join with the next recovery.
         """
-        shape, gain = self._shape, possible.throughput - present.throughput
+        shape = self._shape
+        gain = possible.throughput - present.throughput
         if rules_of(shape).keeps_every_guest:
             return possible.gpus > present.gpus
         if possible.guests and gain <= shape.rules.least_gain / shape.replicas:
@@ -248,7 +266,8 @@ class MegatronLoop(Strategy):
         The buddy is assumed to be half the cluster away. Without snapshots, every failure loses the
         training state.
         """
-        node, nodes = self._scenario.node, self._nodes
+        node = self._scenario.node
+        nodes = self._nodes
         lost = {gpu // node for gpu in _gpus(e for e in failures if e.gpus >= node and e.seconds)}
         is_lost = any((number + nodes // 2) % nodes in lost for number in lost)
         return is_lost or not self.has_snapshots
@@ -265,16 +284,20 @@ class WholeReplicas(Strategy):
         self._shape = scenario.shape_for(policy).with_megatron(eager_ratio=1.0)
         self._batch = scenario.batch
         self._together = rules_of(self._shape).replicas_together
-        self._layout, self._between_failures = cache(self._layout_with), scenario.between_failures
-        self.block, self.note = scenario.node, self._note
-        self._gpus, self._linked = scenario.gpus, scenario.linked
+        self._layout = cache(self._layout_with)
+        self._between_failures = scenario.between_failures
+        self.block = scenario.node
+        self.note = self._note
+        self._gpus = scenario.gpus
+        self._linked = scenario.linked
         self._domain = domain = max(scenario.domain, scenario.node)
         self._healthy = [min(domain, self._gpus - first) for first in range(0, self._gpus, domain)]
         self._groups = sum(gpus // self._linked for gpus in self._healthy)
 
     def _note(self, block: int, before: int, after: int) -> None:
         first = block * self.block
-        size, domain = min(self.block, self._gpus - first), first // self._domain
+        size = min(self.block, self._gpus - first)
+        domain = first // self._domain
         self._groups -= self._healthy[domain] // self._linked
         self._healthy[domain] += size * ((after == size) - (before == size))
         self._groups += self._healthy[domain] // self._linked
@@ -285,7 +308,8 @@ class WholeReplicas(Strategy):
         return self._layout(replicas - replicas % self._together)
 
     def _layout_with(self, replicas: int) -> Layout:
-        shape, throughput = self._shape, replicas / self._shape.replicas
+        shape = self._shape
+        throughput = replicas / self._shape.replicas
         if replicas and self._batch is Batch.KEEP:
             throughput = plan_step(shape, replicas).throughput
         return Layout.of(shape, Counter({shape.tensor: replicas}), throughput)
@@ -300,8 +324,10 @@ class Restarts(WholeReplicas):
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
         super().__init__(scenario, policy)
         costs = scenario.all_costs
-        self.detect, self.rejoin = costs.detection(costs.peer_timeout), costs.save + costs.restart
-        self.restart, self.write = costs.restart, costs.write
+        self.detect = costs.detection(costs.peer_timeout)
+        self.rejoin = costs.save + costs.restart
+        self.restart = costs.restart
+        self.write = costs.write
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:
         return True
@@ -319,7 +345,8 @@ class FullSizeRestarts(Restarts):
         costs = scenario.all_costs
         if policy is Policy.NVRX:
             self.is_job_array = True
-            self.restart, self.write = costs.local_restart, costs.local_write
+            self.restart = costs.local_restart
+            self.write = costs.local_write
         else:
             self.detect = costs.detection(costs.torchrun_timeout)
             self.interval = scenario.torchrun_interval
@@ -338,17 +365,21 @@ class Dropping(WholeReplicas):
 
     def __init__(self, scenario: Scenario, policy: Policy) -> None:
         super().__init__(scenario, policy)
-        costs, of_replica = scenario.all_costs, scenario.resized(self._together).all_costs
-        self.recovery, self.rejoin = costs.regroup, costs.regroup + costs.reshard
+        costs = scenario.all_costs
+        of_replica = scenario.resized(self._together).all_costs
+        self.recovery = costs.regroup
+        self.rejoin = costs.regroup + costs.reshard
         if policy is Policy.IDEAL_DROP:
             self.detect = costs.detection(costs.ideal_timeout)
-            self.restart, self.write = costs.local_restart, costs.local_write
+            self.restart = costs.local_restart
+            self.write = costs.local_write
             self.replica_restart = of_replica.local_restart
         else:
             self.detect = max(costs.detect, costs.peer_timeout)
             self.recovery = max(self.recovery, costs.drop_stall - self.detect - costs.redo)
             self.rejoin = max(self.rejoin, costs.drop_rejoin)
-            self.restart, self.write = costs.restart, costs.write
+            self.restart = costs.restart
+            self.write = costs.write
             self.replica_restart = of_replica.restart
 
     def loses_state(self, failures: Collection[Failure], present: Layout) -> bool:

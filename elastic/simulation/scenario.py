@@ -88,7 +88,8 @@ class Scenario:
     fixed_nodes: bool = False  # whether an allocation waits for the full size: --nodes is no range
 
     def __post_init__(self) -> None:
-        source, share = self.failures, self.single_gpu_share
+        source = self.failures
+        share = self.single_gpu_share
         most = round(1 - source.share(Scope.JOB), 2)
         if not 0 <= source.rate < inf:
             raise ValueError(f"--rate {source.rate:g} must be 0 or more. Llama 3's rate was 3.79.")
@@ -206,7 +207,8 @@ class Scenario:
     @property
     def snapshot_interval(self) -> int:
         """The steps from one snapshot to the next, as the ranks would choose them."""
-        limit, step = self.snapshot_limit, self.all_costs.step
+        limit = self.snapshot_limit
+        step = self.all_costs.step
         return snapshot_interval(limit, self.snapshot_cost, step, self.between_failures)
 
     @property
@@ -249,16 +251,21 @@ class Scenario:
             return replace(grid, ep_groups=ep_groups, megatron=rules)
 
         spares = ceil(self.spares * factor / self.host) * self.host
-        shape, other, source = scaled(self.shape), self.other and scaled(self.other), self.failures
+        shape = scaled(self.shape)
+        other = self.other and scaled(self.other)
+        source = self.failures
         source = replace(source, replayed=False) if isinstance(source, Trace) else source
         return replace(self, shape=shape, other=other, spares=spares, failures=source)
 
     def draw(self, seed: int) -> list[Failure]:
         """Draw the failures of one seed, in time order. Idle and failed GPUs can fail too."""
-        rng, node, share = default_rng(seed), self.node, self.single_gpu_share
+        rng = default_rng(seed)
+        node = self.node
+        share = self.single_gpu_share
         outages = sorted(self.failures.outages(self.nodes, self.gpus, self.days * DAY, rng))
         widths = {Scope.GPU: 1, Scope.NODE: node, Scope.TWO_NODES: 2 * node, Scope.JOB: 0}
-        indexes, draws = rng.integers(node, size=len(outages)).tolist(), rng.random(len(outages))
+        indexes = rng.integers(node, size=len(outages)).tolist()
+        draws = rng.random(len(outages))
         draws *= 1 - self.failures.share(Scope.JOB)
         failures = []
         for (at, host, scope, seconds), index, drawn in zip(outages, indexes, draws, strict=True):

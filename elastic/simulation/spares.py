@@ -40,15 +40,20 @@ class Trials:
         track: Track,
         searches: bool = True,
     ) -> None:
-        self.scenario, self._seeds, self._name, self._track = scenario, seeds, name, track
-        source, host = scenario.failures, scenario.host
+        self.scenario = scenario
+        self._seeds = seeds
+        self._name = name
+        self._track = track
+        source = scenario.failures
+        host = scenario.host
         self._most = max(8, ceil(MOST_SPARES * scenario.shape.workers / host))
         if isinstance(source, Trace) and source.replayed:
             extra_gpus = source.nodes * scenario.node - (scenario.gpus - scenario.spares)
             self._most = min(self._most, extra_gpus // host)
         self.searches = searches
         self._largest = replace(scenario, spares=self._most * host) if searches else scenario
-        self._draw, self._runs = cache(lambda seed: self._largest.draw(seed)), cache(self._simulate)
+        self._draw = cache(lambda seed: self._largest.draw(seed))
+        self._runs = cache(self._simulate)
 
     def runs(self, policy: Policy, spares: int) -> list[Result]:
         """Return the result of each seed with this many spare nodes."""
@@ -75,7 +80,8 @@ class Trials:
         With an exact batch, that goodput has several peaks. So the search begins with a grid, and
         then looks ever more closely around the best number.
         """
-        scenario, shape = self.scenario, self.scenario.on_megatron
+        scenario = self.scenario
+        shape = self.scenario.on_megatron
         is_fine = rules_of(shape).replicas_together <= PRECISION * shape.replicas
         shrinks = policy in SHRINKING and scenario.batch is Batch.SHRINK
         if is_fine and shrinks and not scenario.time_limit:
@@ -96,7 +102,8 @@ class Trials:
     @cached_property
     def _peak(self) -> int:
         """A number of spare nodes that covers the worst moment of all seeds."""
-        cluster, worst = self._largest, 0
+        cluster = self._largest
+        worst = 0
         size = max(cluster.host, cluster.linked)
         for seed in self._track(self._name, self._seeds):
             events = changes(cluster, self._draw(seed), size)

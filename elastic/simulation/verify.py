@@ -77,7 +77,8 @@ def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
 
 def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
     """Return the GPUs lost to some random failures. With live repairs, most take one GPU."""
-    lost, single = set[int](), 2 / 3 * scenario.trains_during_repairs
+    lost = set[int]()
+    single = 2 / 3 * scenario.trains_during_repairs
     for _ in range(1 + random.integers(max(3, round(MOST_DAMAGED * scenario.nodes)))):
         gpu = int(random.integers(scenario.gpus))
         first = gpu - gpu % scenario.node
@@ -96,7 +97,9 @@ def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layou
     The controller makes up to three plans. The first handles the failures, the second uses the
     workers that are then idle, and the third concentrates the missing GPUs in fewer replicas.
     """
-    everyone, workers, preferred = cluster.workers(), cluster.workers(lost), cluster.preferred
+    everyone = cluster.workers()
+    workers = cluster.workers(lost)
+    preferred = cluster.preferred
     full = plan_generation(shape, Situation(1, everyone, Answers(), {}, "", preferred))
     assert isinstance(full, Plan), full.reason
     # The lost GPUs hand their state over, as failures that come one at a time destroy no shard.
@@ -104,7 +107,8 @@ def _last_plan(shape: JobShape, cluster: Cluster, lost: frozenset[int]) -> Layou
     plan = plan_generation(shape, replace(stopped(full, everyone, preferred), leaving=leaving))
     if isinstance(plan, NoPlan) or any(member.device in leaving for _, member in plan.placement):
         return Layout()
-    newcomers, gain = OwnLoopPlanner(shape).newcomers, partial(gain_of_consolidation, shape)
+    newcomers = OwnLoopPlanner(shape).newcomers
+    gain = partial(gain_of_consolidation, shape)
     for consolidates, is_wanted in ((False, newcomers), (True, gain)):
         situation = replace(stopped(plan, workers, preferred), consolidates=consolidates)
         if is_wanted(situation, plan):

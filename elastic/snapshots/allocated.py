@@ -32,7 +32,8 @@ def allocated(server: str) -> Allocated:
         connection.connect(local_name(server))
         peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
     agent, _, _ = _PEER.unpack(peer)
-    held, others = _buffers_of(agent), dict[int, int]()
+    held = _buffers_of(agent)
+    others = dict[int, int]()
     with suppress(psutil.Error):
         for process in psutil.Process(agent).children(recursive=True):
             others |= _buffers_of(process.pid)

@@ -88,7 +88,8 @@ class SnapshotWriter:
         self._opening = _AgentConnection(plan.servers[node], token)
         self._finalizing = _AgentConnection(plan.servers[node], token)
         self._releasing = _AgentConnection(plan.servers[node], token)
-        self._buffers, self._keeps_buffers = kept or Buffers(), kept is not None
+        self._buffers = kept or Buffers()
+        self._keeps_buffers = kept is not None
 
     def memory(self, slot: int, size: int) -> mmap.mmap:
         """Make the agent clear a snapshot buffer (slot), and return the buffer's shared memory.
@@ -328,7 +329,8 @@ class SnapshotReader:
 
     def _address_of(self, node: int) -> str:
         """Return the address of a node on the network that this rank's agent chooses."""
-        server, own = self._plan.servers[node], self._plan.servers.get(self._node)
+        server = self._plan.servers[node]
+        own = self._plan.servers.get(self._node)
         if own and own != server:
             with suppress(OSError), closing(Channel.connect_locally(own, self._token)) as agent:
                 self._begin_use(agent)
@@ -409,7 +411,8 @@ class _CopyOnDisk:
         while target:
             if not (count := os.preadv(self._file.fileno(), [target], offset)):
                 raise OSError(errno.EIO, f"the read ended early, at byte {offset:,}")
-            target, offset = target[count:], offset + count
+            target = target[count:]
+            offset = offset + count
 
 
 _Copy: TypeAlias = _CopyInMemory | _CopyOnDisk
@@ -433,7 +436,8 @@ def _by_block(ranges: Ranges) -> _Pieces:
 
 
 def _fill(copy: _Copy, pieces: _Pieces) -> None:
-    checksums, numbers = copy.checksums(), sorted(pieces)
+    checksums = copy.checksums()
+    numbers = sorted(pieces)
     end = numbers[-1] * BLOCK_BYTES + max(start + len(part) for start, part in pieces[numbers[-1]])
     if end > checksums.size:
         raise ValueError(
@@ -443,7 +447,8 @@ def _fill(copy: _Copy, pieces: _Pieces) -> None:
         copy.request(numbers)
     scratch = memoryview(bytearray(checksums.block_size(numbers[0])))
     for number in numbers:
-        size, first = checksums.block_size(number), pieces[number][0][1]
+        size = checksums.block_size(number)
+        first = pieces[number][0][1]
         # A block that is needed in full is read directly into its target.
         block = first if len(first) == size else scratch[:size]
         copy.read_block(number, block)

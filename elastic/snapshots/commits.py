@@ -39,7 +39,8 @@ class Commits:
         self.most_slots = SLOTS
         """The number of buffers that fit into host memory, besides those of older snapshots."""
         self._older: dict[int, int] = {}
-        self._older_every, self._next_older = older_every, first_step + older_every - 1
+        self._older_every = older_every
+        self._next_older = first_step + older_every - 1
         self._keeps_older = older_every > 0
         self._slots: dict[int, int] = {}
         self._voted_on: tuple[int, ...] = ()

@@ -17,7 +17,8 @@ class FirstCopies:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._generation, self._host = -1, ""
+        self._generation = -1
+        self._host = ""
         self._copies: dict[int, tuple[float, float, int]] = {}
 
     def add(self, slot: SlotId, size: int, host: str, began: float, ended: float) -> None:
@@ -32,7 +33,8 @@ class FirstCopies:
         """Return the size of the shards, and the time during which any was under way."""
         with self._lock:
             copies = sorted(self._copies.values())
-        seconds, counted_until = 0.0, -math.inf
+        seconds = 0.0
+        counted_until = -math.inf
         for began, ended, _ in copies:
             seconds += max(0.0, ended - max(began, counted_until))
             counted_until = max(counted_until, ended)

@@ -119,7 +119,8 @@ class HeldShards(Generic[Content]):
 
     def drop_older(self) -> None:
         """Drop the snapshots that are only kept for a rollback."""
-        dropped, self._older = self._older - self._needed, set()
+        dropped = self._older - self._needed
+        self._older = set()
         self._held = {slot: it for slot, it in self._held.items() if it.snapshot not in dropped}
 
     def admit(self, generation: int) -> None:

@@ -110,7 +110,8 @@ def _limits(root: Path) -> Iterator[Available]:
     """Yield the available memory under each host or cgroup limit that can be read."""
     with suppress(OSError, KeyError, ValueError):
         kibibytes = _numbers(root / "proc/meminfo")["MemAvailable:"]
-        on_gpus, source = _available_on_gpus(root), "MemAvailable in /proc/meminfo"
+        on_gpus = _available_on_gpus(root)
+        source = "MemAvailable in /proc/meminfo"
         source += f", without {_size(on_gpus)} of GPU memory" if on_gpus else ""
         yield Available((kibibytes << 10) - on_gpus, source, _HOST_REMEDY)
     with suppress(OSError, ValueError):

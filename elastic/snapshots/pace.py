@@ -90,7 +90,9 @@ class Pace:
     """`everstep verify` raises this, because its jobs end before the first cost is measured."""
 
     def __init__(self, limit: Limit, slots: int = SLOTS, between_failures: float = 0.0) -> None:
-        self._limit, self.slots, self._between_failures = limit, slots, between_failures
+        self._limit = limit
+        self.slots = slots
+        self._between_failures = between_failures
         self._cost: float | None = None
         self._for_cost = 1
         self._newest: int | None = None
@@ -193,7 +195,9 @@ class Pace:
 
     def restart_window(self) -> None:
         """Leave the steps so far out of the next average."""
-        self._steps, self._taken, self._was_late = 0, 0, False
+        self._steps = 0
+        self._taken = 0
+        self._was_late = False
 
     def adopt(self, cost: float, step_seconds: float) -> None:
         """Choose the interval for the highest cost that any rank has measured.

@@ -42,7 +42,9 @@ class Routes:
     """
 
     def __init__(self, token: str, hosts: Sequence[str] = (), is_named: bool = False) -> None:
-        self._token, self._hosts, self._is_named = token, hosts, is_named
+        self._token = token
+        self._hosts = hosts
+        self._is_named = is_named
         self._choosing: dict[str, threading.Lock] = {}
         self._main_until: dict[str, float] = {}
         self._measuring = threading.Lock()
@@ -120,7 +122,8 @@ class Routes:
         return self._rates.get(source, 0.0)
 
     def _download(self, address: str) -> int:
-        buffer, received = memoryview(bytearray(MOST_SAMPLE_BYTES)), 0
+        buffer = memoryview(bytearray(MOST_SAMPLE_BYTES))
+        received = 0
         with closing(self._connect(address)) as channel:
             deadline = time.monotonic() + MEASURING_SECONDS
             while not received or time.monotonic() < deadline:

@@ -42,14 +42,16 @@ def pieces(connection: socket.socket, size: int, silence_seconds: int) -> Iterat
     sent = 0
     began = sent_at = time.monotonic()
     while sent < size:
-        now, under_way = time.monotonic(), _unacknowledged(connection)
+        now = time.monotonic()
+        under_way = _unacknowledged(connection)
         acknowledged.append((now, sent - under_way))
         while len(acknowledged) > 2 and acknowledged[0][0] < now - AVERAGE_SECONDS:
             acknowledged.popleft()
         since, earlier = acknowledged[0]
         window = least + int((sent - under_way - earlier) * horizon / max(horizon, now - since))
         if under_way <= window * 3 // 4:
-            start, sent = sent, min(size, sent + min(window - under_way, MOST_PIECE_BYTES))
+            start = sent
+            sent = min(size, sent + min(window - under_way, MOST_PIECE_BYTES))
             yield start, sent
             sent_at = time.monotonic()
         elif 0 < silence_seconds < now - sent_at:

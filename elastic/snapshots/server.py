@@ -96,7 +96,8 @@ class _Memory:
     """The memory of a snapshot buffer. It is freed with its last reference, never during a copy."""
 
     def __init__(self, descriptor: int, size: int) -> None:
-        self.descriptor, self.size = os.dup(descriptor), size
+        self.descriptor = os.dup(descriptor)
+        self.size = size
         weakref.finalize(self, os.close, self.descriptor)
         self.view = memoryview(mmap.mmap(descriptor, max(size, 1)))[:size]
         self.being_saved = threading.Lock()
@@ -168,7 +169,8 @@ class SnapshotServer:
         self._node = node
         self._token = token
         self._notify = notify
-        self._lock, self._freeing = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._freeing = threading.Lock()
         self._writing = threading.Lock()
         self._shards: HeldShards[_Shard] = HeldShards(_steps_in)
         self._memory: dict[SlotId, _Memory] = {}
@@ -180,7 +182,8 @@ class SnapshotServer:
         self._clients: set[_Client] = set()
         self._listeners: list[socket.socket] = []
         self._closed = threading.Event()
-        self._addresses, self._routes = Addresses(""), Routes(token)
+        self._addresses = Addresses("")
+        self._routes = Routes(token)
         self._first_copies = FirstCopies()
 
     # Methods for the agent.
@@ -457,7 +460,8 @@ class SnapshotServer:
             self._shards.add(request.slot, request.step, request.world_size, shard)
 
     def _take_copy(self, client: _Client, request: CopySlot) -> None:
-        channel, slot = client.channel, request.slot
+        channel = client.channel
+        slot = request.slot
         with self._using(client, slot):
             memory = self._cleared(slot, request.size)
             channel.send(Done())

@@ -104,7 +104,8 @@ class EtcdStore:
         self, key: str, value: bytes, lease: Lease | None = None, guard: Guard | None = None
     ) -> int:
         """Write `key` if it does not exist. Raises AlreadyExists, GuardFailed, LeaseLost."""
-        name, lease_id = self._prefix + key, _lease_id(lease)
+        name = self._prefix + key
+        lease_id = _lease_id(lease)
         absent = _created_at(name, 0)
         write = _put(name, value, lease_id)
         names = [name] if guard is None else [name, self._prefix + guard.key]

@@ -89,7 +89,8 @@ class Method(NamedTuple):
 
     def on(self, channel: Any) -> Any:
         """Return gRPC's callable for a blocking or an asyncio channel. Its requests are Fields."""
-        request, response = CLASSES[f"{self.name}Request"], CLASSES[f"{self.name}Response"]
+        request = CLASSES[f"{self.name}Request"]
+        response = CLASSES[f"{self.name}Response"]
         return (channel.stream_stream if self.is_stream else channel.unary_unary)(
             f"/etcdserverpb.{self.service}/{self.name}",
             request_serializer=lambda fields: request(**fields).SerializeToString(),

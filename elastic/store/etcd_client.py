@@ -145,7 +145,9 @@ class EtcdCalls:
             StoreForbidden: The user lacks permission for this call.
             StoreRefused: etcd rejects the call or this client.
         """
-        pause, repeated, renewed = FIRST_PAUSE_SECONDS, False, False
+        pause = FIRST_PAUSE_SECONDS
+        repeated = False
+        renewed = False
         while True:
             token = self.token
             try:
@@ -164,7 +166,8 @@ class EtcdCalls:
                             logger.warning("Reconnecting to %s with new certificates.", access)
                             self._connect(access)
                         await asyncio.sleep(pause * random.uniform(0.5, 1.0))
-                        pause, repeated = min(2 * pause, self.outage.longest_pause), True
+                        pause = min(2 * pause, self.outage.longest_pause)
+                        repeated = True
                         renewed = False  # etcd may have restarted, and lost the new token too
                     case _:
                         self.outage.answered()

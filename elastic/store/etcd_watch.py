@@ -102,7 +102,8 @@ class EtcdWatch:
             if pair.mod_revision > before:
                 yield Change(self._key(pair), pair.value, pair.mod_revision)
         present = {self._key(pair) for pair in answer.kvs}
-        gone, self._keys = sorted(self._keys - present), present
+        gone = sorted(self._keys - present)
+        self._keys = present
         for key in gone:
             yield Change(key, None, answer.header.revision)
         self._position = answer.header.revision

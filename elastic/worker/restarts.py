@@ -163,8 +163,10 @@ class Restarts:
         """Whether the TCPStore of the last rank must live on, if it had one."""
         self.pause_seconds = health.pause_timeout_seconds * 2 / 3
         """The time for finishing a step. An evaluation may outlast the controller's patience."""
-        self._member, self._may_stay = member, may_stay
-        self._leave_seconds, self._grace_seconds = health.leave_seconds, grace_seconds
+        self._member = member
+        self._may_stay = may_stay
+        self._leave_seconds = health.leave_seconds
+        self._grace_seconds = grace_seconds
         self._handler_seconds = min(HANDLER_SECONDS, health.quiesce_timeout_seconds / 2)
 
         # The controller's orders.
@@ -179,10 +181,12 @@ class Restarts:
         # The process.
         self._run: _Run | None = None
         self._origin = Origin.NEW
-        self._since, self._kill_at = 0.0, math.inf
+        self._since = 0.0
+        self._kill_at = math.inf
         self._late_at = math.inf
         """The deadline of the present phase in an attempt. Hang detection covers the first step."""
-        self._why_new, self._leave_took = "", 0.0
+        self._why_new = ""
+        self._leave_took = 0.0
         self._was_gpu_busy = self._is_by_choice = False
 
     @property
@@ -219,8 +223,10 @@ class Restarts:
         if self.stage is Stage.LEAVING:
             self._leave_took = now - self._since
         if stage is Stage.ABSENT:
-            self._origin, self._run = Origin.NEW, None
-        self.stage, self._since = stage, now
+            self._origin = Origin.NEW
+            self._run = None
+        self.stage = stage
+        self._since = now
         self._kill_at, self._late_at = now + seconds, math.inf
 
     def _carry_on(self, now: float) -> list[Effect]:
@@ -243,14 +249,17 @@ class Restarts:
             self._begin_phase(plan, now)
             self.needs_store = True
             effects.append(self._next)
-        self._is_answered, self._next = True, None
+        self._is_answered = True
+        self._next = None
         return effects
 
     # The controller's orders.
 
     def _stop(self, order: Quiesce, now: float) -> list[Effect]:
-        self._generation, self._order = order.generation, order
-        self._is_answered, self._next = False, None
+        self._generation = order.generation
+        self._order = order
+        self._is_answered = False
+        self._next = None
         if self._run is None or self.stage is Stage.KILLED:
             return []
         if order.urgent and order.in_place and self._run.is_starting:
@@ -283,7 +292,9 @@ class Restarts:
         self._planned, self._command = plan.generation, plan.snapshots.command
         # The order to stop for a later plan may have overtaken this one.
         if plan.generation >= self._generation:
-            self._generation, self._order, self._why_new = plan.generation, None, ""
+            self._generation = plan.generation
+            self._order = None
+            self._why_new = ""
             self._is_by_choice = False
             places = (place for place, member in plan.placement if member == self._member)
             self._next = next((StartRank(plan, place) for place in places), None)
@@ -365,7 +376,8 @@ class Restarts:
             self._late_at = now + plan.snapshots.stage_seconds
 
     def _report_start(self, run: _Run) -> list[Effect]:
-        took, self._leave_took = self._leave_took, 0.0
+        took = self._leave_took
+        self._leave_took = 0.0
         report = RankStarted(
             run.plan.generation, self._member, self._origin, took, run.communicators
         )
@@ -382,8 +394,10 @@ class Restarts:
     def _rest(self, now: float) -> list[Effect]:
         if self.stage is Stage.KILLED:
             return []
-        is_spare, seconds = self.stage is Stage.WARMING, now - self._since
-        self._origin, self._run = Origin.WARM_SPARE if is_spare else Origin.KEPT, None
+        is_spare = self.stage is Stage.WARMING
+        seconds = now - self._since
+        self._origin = Origin.WARM_SPARE if is_spare else Origin.KEPT
+        self._run = None
         self._enter(Stage.RESTING, now)
         return [WarmedUp(self._generation, self._member, "", seconds)] if is_spare else []
 
@@ -432,7 +446,8 @@ class Restarts:
     def _report_network_error(self, how: str) -> list[Effect]:
         if self._run is None or self.stage is Stage.KILLED:
             return []
-        self._why_new, self._is_by_choice = "it crashed after a network error", True
+        self._why_new = "it crashed after a network error"
+        self._is_by_choice = True
         cause = ErrorCause.NCCL if OF_NCCL.search(how) else ErrorCause.CONNECTION
         return [ConnectionLost(self._run.plan.generation, self._member, how, cause)]
 

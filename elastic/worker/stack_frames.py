@@ -16,7 +16,8 @@ def training_frames() -> list[str]:
     """
     # On a GPU, the backward pass runs in a torch thread that Python did not start.
     started = {known.ident for known in threading.enumerate() if "Dummy" not in known.name}
-    tops, main = sys._current_frames(), threading.main_thread().ident
+    tops = sys._current_frames()
+    main = threading.main_thread().ident
     threads = [*(tops.keys() - started), main or 0]
     try:
         return [

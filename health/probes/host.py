@@ -51,7 +51,8 @@ class Host:
         yield Reading("clock_offset", None, abs(self._wall_ahead()))
         for disk in self._disks:
             yield from self._read_disk(disk)
-        expected, there = len(self._names.devices), len(self._names.listed)
+        expected = len(self._names.devices)
+        there = len(self._names.listed)
         if self._names.known and there < expected:
             text = f"{there} of {expected} devices"
             yield Message(Section.CONDITION, "too_few_devices", None, self.name, text)

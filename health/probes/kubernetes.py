@@ -142,7 +142,8 @@ class KubeNodeWatch:
             _preload_content=False,
             _request_timeout=(ANSWER_SECONDS, WATCH_SECONDS + ANSWER_SECONDS),
         )
-        self._problem, self._delay = "", FIRST_DELAY_SECONDS
+        self._problem = ""
+        self._delay = FIRST_DELAY_SECONDS
         for line in _lines(self._response):
             change = msgspec.json.decode(line, type=_Change)
             if change.type == "ERROR":
@@ -157,7 +158,8 @@ class KubeNodeWatch:
 
     def _list(self, api: client.CoreV1Api) -> str:
         """Record the current state of all nodes, and return the list's resource version."""
-        there, version = set(), ""
+        there = set()
+        version = ""
         for page in _pages(api.list_node, _Page[KubeNode]):
             version = page.metadata.version
             for node in page.items:

@@ -161,7 +161,8 @@ class Nvml:
     def close(self) -> None:
         """End the NVML session."""
         if self._nvml is not None:
-            nvml, self._nvml = self._nvml, None
+            nvml = self._nvml
+            self._nvml = None
             nvml.nvmlShutdown()
 
 
@@ -244,7 +245,8 @@ class NvmlReadings:
             yield Message(Section.RECOVERY_ACTION, action, device, SOURCE)
 
     def _read_device(self, device: DeviceId, handle: Any) -> Iterator[HardwareSignal]:
-        api, session = self._session.api, self._session
+        api = self._session.api
+        session = self._session
         links = self._links_up.get(device, range(MOST_LINKS))
         wanted: list[tuple[str, int]] = [(name, 0) for name, _ in FIELDS.values()]
         wanted += [(name, 0) for name in ("NVML_FI_DEV_GET_GPU_RECOVERY_ACTION", *THERMAL)]
@@ -281,7 +283,8 @@ class NvmlReadings:
 
     def _read_slow(self, device: DeviceId, handle: Any) -> Iterator[HardwareSignal]:
         """Yield the readings that change slowly or never."""
-        api, session = self._session.api, self._session
+        api = self._session.api
+        session = self._session
         flag = session.optional("nvmlDeviceGetUnrepairableMemoryFlag_v1", handle)
         if flag is not None:
             yield Reading("unrepairable_memory", device, float(flag))
@@ -354,7 +357,8 @@ class NvmlEvents:
                 if error.value == api.NVML_ERROR_GPU_IS_LOST:
                     return
                 raise
-            device, code = self._session.device_of(event.device), int(event.eventData)
+            device = self._session.device_of(event.device)
+            code = int(event.eventData)
             if device is None:
                 continue
             if event.eventType == api.nvmlEventTypeDoubleBitEccError:

@@ -15,7 +15,8 @@ from everstep.health.formatting import gist
 from everstep.health.liveness import Liveness
 
 PROC = Path("/proc")
-TAIL_BYTES, LOG_LINES = 1 << 20, 4
+TAIL_BYTES = 1 << 20
+LOG_LINES = 4
 ABORT_LINES = 200
 """The most log lines between the message of a C++ exception and the abort that it causes."""
 STAT_BYTES = 512

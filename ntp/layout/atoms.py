@@ -48,7 +48,8 @@ USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
     "vocab_row",
     "expert",
 )
-QUERY_HEAD, EXPERT_BLOCK = "query_head", "expert_block"
+QUERY_HEAD = "query_head"
+EXPERT_BLOCK = "expert_block"
 WHOLE = {QUERY_HEAD: KV_GROUP, EXPERT_BLOCK: EXPERT}
 """The axis of whole KV groups or experts, for each axis that shards them in smaller units."""
 
@@ -110,7 +111,8 @@ class TensorSpec:
         The parts are equal, and different TP ranks may own them. They form the sharding axis
         `axis`.
         """
-        cut, shape = replace(self, axis=axis, pieces=pieces), list(self.shape)
+        cut = replace(self, axis=axis, pieces=pieces)
+        shape = list(self.shape)
         shape[self.atom_dim] *= pieces
         shape[cut.cut_dim] //= pieces
         return replace(cut, shape=tuple(shape))

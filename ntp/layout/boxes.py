@@ -44,7 +44,8 @@ def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
     The elements may end within a row.
     """
     row = prod(shape[1:])
-    start, stop = max(elements.start, 0), min(elements.stop, prod(shape))
+    start = max(elements.start, 0)
+    stop = min(elements.stop, prod(shape))
     while start < stop:
         index, within = divmod(start, row)
         if rows := (stop - start) // row * (within == 0):

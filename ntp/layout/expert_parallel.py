@@ -75,10 +75,8 @@ class EpGroups:
             0,
             *(n + (spare * end + ends[-1] // 2) // ends[-1] for n, end in enumerate(ends, 1)),
         ]
-        front, back = (
-            [-(-bound // 2) for bound in bounds],
-            [length - bound // 2 for bound in bounds],
-        )
+        front = [-(-bound // 2) for bound in bounds]
+        back = [length - bound // 2 for bound in bounds]
         runs = (((front[n], front[n + 1]), (back[n + 1], back[n])) for n in range(len(group)))
         return [merged(Range(a, b) for a, b in both if a < b) for both in runs]
 

@@ -49,7 +49,8 @@ def atoms_of_part(
         for slot, home in enumerate(of_axis[axis]):
             # With few atoms, rotate which shards are the larger ones for each slot and line.
             cuts = EvenParts(len(home) * len(names), part.count, turn=turn + slot)
-            start, stop = cuts.bound(part.number), cuts.bound(part.number + 1)
+            start = cuts.bound(part.number)
+            stop = cuts.bound(part.number + 1)
             if start == stop:
                 continue
             for index in range(start // len(home), -(-stop // len(home))):

@@ -37,7 +37,8 @@ by_start = attrgetter("start")
 
 def intersect(first: Range, second: Range) -> Range | None:
     """Return the intersection of two ranges, or None if it is empty."""
-    start, stop = max(first.start, second.start), min(first.stop, second.stop)
+    start = max(first.start, second.start)
+    stop = min(first.stop, second.stop)
     return Range(start, stop) if start < stop else None
 
 
@@ -118,7 +119,8 @@ def deal(ranges: Iterable[Range], amounts: Iterable[int]) -> Iterator[tuple[Rang
         shard: list[Range] = []
         while amount:
             if start == stop:
-                start, stop = (piece := next(left)).start, piece.stop
+                start = (piece := next(left)).start
+                stop = piece.stop
             end = min(stop, start + amount)
             shard.append(Range(start, end))
             start, amount = end, amount - (end - start)

@@ -97,7 +97,9 @@ class ReshardPlanner:
     """
 
     def __init__(self, source: ParallelLayout, target: ParallelLayout, sizes: AtomSizes) -> None:
-        self._source, self._target, self._sizes = source, target, sizes
+        self._source = source
+        self._target = target
+        self._sizes = sizes
         self._replicas = {replica.replica: replica for replica in source.replicas}
         self._known: dict[tuple[int, frozenset[int]], tuple[list[Send], list[Need]]] = {}
 
@@ -189,7 +191,8 @@ def _needs(
             if had is owned:
                 continue
             if had[:1] == owned[:1]:
-                had, owned = had[1:], owned[1:]
+                had = had[1:]
+                owned = owned[1:]
             for atoms in owned:
                 for lacking in subtract(atoms, had) if had else (atoms,):
                     for home, piece in cut(old.home, lacking):

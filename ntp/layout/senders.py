@@ -97,7 +97,8 @@ def balanced_counts(amount: int, unit: int, loads: Sequence[int]) -> tuple[int, 
     """
     order = sorted(range(len(loads)), key=lambda index: (loads[index], index))
     # Find how many of the lowest loads receive something, and the level to which they are filled.
-    filled, below = 1, loads[order[0]]
+    filled = 1
+    below = loads[order[0]]
     while filled < len(order) and loads[order[filled]] * filled < below + amount * unit:
         below += loads[order[filled]]
         filled += 1
@@ -195,7 +196,8 @@ def _in_even_parts(
     index = begin = 0
     for need in needs:
         _, axis, atoms, _ = need
-        start, unit = atoms.start, units[axis]
+        start = atoms.start
+        unit = units[axis]
         end = begin + (atoms.stop - start) * unit
         while index + 1 < len(senders) and (bound := (index + 1) * total // len(senders)) < end:
             # Cut at the nearest boundary between atoms.

@@ -107,7 +107,8 @@ def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> 
     are free, and tokens are assumed to be spread evenly over the experts. Causal attention sees
     half of the sequence, and uses each channel once for the scores and once for the weighted sum.
     """
-    counts, has_output = model.counts, any(chunk.has_output for chunk in chunks)
+    counts = model.counts
+    has_output = any(chunk.has_output for chunk in chunks)
     heads = KV_GROUP if counts.kv_groups else QUERY_HEAD
     of_heads = counts.of(heads) * sum(t.atom_elements for t in model.tensors if t.axis == heads)
     multiplies_embedding = has_output and all(t.name != OUTPUT for t in model.tensors)

@@ -89,7 +89,8 @@ def routes(
     The rank sends if `gives` is true, and otherwise receives. `flow` names the kind of weights or
     gradients in the messages.
     """
-    blocks, found = [held.block for held in own], []
+    blocks = [held.block for held in own]
+    found = []
     for peer, theirs in peers.items():
         shared = overlaps(blocks, theirs) if gives else overlaps(theirs, blocks)
         for message in in_messages(shared, MESSAGE_ELEMENTS):
@@ -172,7 +173,8 @@ class OneByOne:
     """
 
     def __init__(self, link: Link, all_routes: Sequence[Route], buffer: Tensor) -> None:
-        self._link, self._packed = link, [Packed.of(route, buffer) for route in all_routes]
+        self._link = link
+        self._packed = [Packed.of(route, buffer) for route in all_routes]
 
     def send(self) -> None:
         """Send the values of the local tensor views, one message at a time."""

@@ -18,7 +18,8 @@ from everstep.trainer.burn_in.matmuls import Multiply, known_matmuls
 from everstep.trainer.burn_in.memory import wrong_word
 
 GIGABYTE = 1e9
-COPIES, SUM = "copies between devices", "sum over all devices"
+COPIES = "copies between devices"
+SUM = "sum over all devices"
 
 
 @dataclass(frozen=True, slots=True)

@@ -214,8 +214,10 @@ def checksum(
     try:
         tokens = open_tokens(prefix)
         for file in filter(None, (tokens, open_marks(tokens))):
-            path, data = located(f"{file.prefix}.bin"), file.data
-            sums, written = path.with_suffix(".sums"), path.with_suffix(".sums.written")
+            path = located(f"{file.prefix}.bin")
+            data = file.data
+            sums = path.with_suffix(".sums")
+            written = path.with_suffix(".sums.written")
             if data.has_sums:
                 for offset in range(0, data.size, 1 << 20):
                     data.read(offset, min(1 << 20, data.size - offset))

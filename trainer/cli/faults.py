@@ -215,7 +215,8 @@ def chaos(
         running: Any
         if not job.is_dir():
             config = load_job(job, overrides := overrides or [], None)[0]
-            name, is_set = config.job, "weights_digest_every" in config.train.model_fields_set
+            name = config.job
+            is_set = "weights_digest_every" in config.train.model_fields_set
             if not is_set and loop_of(config).campaign.compares_weights:
                 # The journal then names the first step after which replicas differ.
                 overrides = [*overrides, "train.weights_digest_every=1"]

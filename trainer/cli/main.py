@@ -212,7 +212,8 @@ def status(
             read: Callable[[], JobStatus] = partial(read_store, config)
         else:
             reader = StatusReader(job)
-            read, known = reader.read, reader.stats.cached_bytes
+            read = reader.read
+            known = reader.stats.cached_bytes
         with _reading(job, known):
             found = read()
         if as_json:

@@ -65,7 +65,8 @@ class GroupedCommands(TyperGroup):
         for title, summaries in GROUPS.items():
             for name, summary in summaries.items():
                 command = commands[name]
-                command.rich_help_panel, command.short_help = title, summary
+                command.rich_help_panel = title
+                command.short_help = summary
                 _move_notes_last(command)
                 _label_paths(command)
                 self.add_command(command, name)

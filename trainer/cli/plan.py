@@ -79,7 +79,8 @@ def plan(
 
     loaded, _ = load_job(config, overrides or [], None, Use(option="--svg" if svg else ""))
     with refusing(ValueError):
-        shape, devices = job_shape(loaded), cluster_devices(loaded)
+        shape = job_shape(loaded)
+        devices = cluster_devices(loaded)
     if gpu_memory and (loaded.on_megatron_loop or lose):
         refuse("--gpu-memory works only on everstep's loop, and not with --lose. Remove it.")
     if lose is not None:
@@ -121,7 +122,8 @@ def plan(
     )
     helps += ep_group_rows(expected, devices, loaded.train.seq_length)
     console().print(render(loaded.job, expected, element, helps))
-    whole, frozen = model_metadata(loaded).parameters, model_metadata(loaded).frozen_parameters
+    whole = model_metadata(loaded).parameters
+    frozen = model_metadata(loaded).frozen_parameters
     typer.echo(
         f"The model has {whole:,} parameters{f', {frozen:,} of them frozen' if frozen else ''}."
     )

@@ -250,7 +250,8 @@ def simulate(
             given[name], sources[name] = float(value), "from --cost"
         except ValueError:
             refuse(f"--cost {name}={value}: Write a name and a number, such as restart=600.")
-    config, fractions = load_job(job, overrides or [], None)[0], single_gpu_share or []
+    config = load_job(job, overrides or [], None)[0]
+    fractions = single_gpu_share or []
     status = Console(stderr=True).status("Measuring the model")
     announce = cache(status.console.print)  # A log gets each line once.
 

@@ -77,7 +77,8 @@ def update(
     from everstep.trainer.operations.running_job import RunningJob
     from everstep.trainer.operations.update import update_job
 
-    id, settings = uuid4().hex[:8], tuple(overrides or ())
+    id = uuid4().hex[:8]
+    settings = tuple(overrides or ())
     with refusing(ValueError, OSError):
         job = RunningJob(run_dir)
         request = UpdateRequested(id, tuple(arguments or ()), replace, settings, keep_code, dry_run)

@@ -28,7 +28,8 @@ def bridged_settings(config: Mapping[str, Any], own: Mapping[str, Any]) -> dict[
     """
     if own.get("provider") != BRIDGE_MODEL and (is_known(config) or not has_bridge()):
         return None
-    usual, text = ModelConfig().model_dump(), text_model(config)
+    usual = ModelConfig().model_dump()
+    text = text_model(config)
     if sizes := sorted(
         n for n in own.keys() & usual.keys() - ALLOWED_WITH_PROVIDER if own[n] != usual[n]
     ):

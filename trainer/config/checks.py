@@ -70,7 +70,8 @@ def beyond_limits(model: ModelConfig) -> Iterator[str]:
                     f"model.megatron.{name}: The value is {shown(value)}, but the limit is "
                     f"{most:,}."
                 )
-    layers, experts = model.num_layers or 0, model.num_moe_experts or 0
+    layers = model.num_layers or 0
+    experts = model.num_moe_experts or 0
     if layers * experts > MOST_EXPERTS:
         yield (
             f"model.num_moe_experts: {experts:,} experts in each of {layers:,} layers are more "
@@ -120,7 +121,8 @@ def _source_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator[s
 
 
 def _model_problems(model: ModelConfig) -> Iterator[str]:
-    heads, groups = model.num_attention_heads or 0, model.query_groups
+    heads = model.num_attention_heads or 0
+    groups = model.query_groups
     if heads % groups:
         yield (
             f"model.num_query_groups: {heads} attention heads do not divide into {groups} KV "
@@ -207,9 +209,12 @@ def _pipeline_problems(model: ModelConfig, parallel: ParallelConfig) -> Iterator
 
 
 def _ep_group_problems(config: RunConfig) -> Iterator[str]:
-    parallel, train = config.parallel, config.train
-    expert, tensor = parallel.expert, parallel.tensor
-    context, ep_group = parallel.context, parallel.ep_group
+    parallel = config.parallel
+    train = config.train
+    expert = parallel.expert
+    tensor = parallel.tensor
+    context = parallel.context
+    ep_group = parallel.ep_group
     if expert > 1 and expert % tensor:
         yield (
             f"parallel.expert: {expert} is not a multiple of parallel.tensor ({tensor}), but an "
@@ -248,7 +253,8 @@ def _ep_group_problems(config: RunConfig) -> Iterator[str]:
 
 
 def _train_problems(config: RunConfig) -> Iterator[str]:
-    train, replicas = config.train, config.parallel.replicas
+    train = config.train
+    replicas = config.parallel.replicas
     # Only the largest batch counts. A smaller one, in a ramp or a stage, leaves replicas idle.
     if largest_batch(train) < replicas and config.parallel.context == 1:
         yield (
@@ -292,7 +298,8 @@ def _train_problems(config: RunConfig) -> Iterator[str]:
 
 
 def _data_problems(config: RunConfig) -> Iterator[str]:
-    data, vocabulary = config.data, config.model.vocab_size
+    data = config.data
+    vocabulary = config.model.vocab_size
     is_script = data.kind == "script"
     if is_script != bool(config.script.path) or (
         config.model.provider == SCRIPT_MODEL and not is_script
@@ -347,7 +354,9 @@ def _data_problems(config: RunConfig) -> Iterator[str]:
 
 
 def _numerics_problems(config: RunConfig) -> Iterator[str]:
-    checkpoint, sdc, replicas = config.checkpoint, config.sdc, config.parallel.replicas
+    checkpoint = config.checkpoint
+    sdc = config.sdc
+    replicas = config.parallel.replicas
     steps = config.rerun.rollback_steps
     if config.rerun.on_correct_result == "rollback":
         kept = checkpoint.every_steps and checkpoint.every_steps * (checkpoint.keep - 1)

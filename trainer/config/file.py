@@ -155,7 +155,8 @@ def _fitted(tree: dict[str, Any], allocation: Allocation) -> dict[str, Any]:
 
 def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
     """Fill in the omitted model settings from the config.json that model.hf names."""
-    own, train = tree.get("model"), tree.get("train")
+    own = tree.get("model")
+    train = tree.get("train")
     if not isinstance(own, dict) or not isinstance(name := own.get("hf"), str):
         return tree
     if own.get("provider") not in (None, BRIDGE_MODEL):
@@ -296,7 +297,8 @@ def _refuse_secret(keys: Sequence[str]) -> None:
 
 def _explain(detail: ErrorDetails) -> Iterator[str]:
     """Turn one of pydantic's errors into readable lines."""
-    place, value = detail["loc"], detail["input"]
+    place = detail["loc"]
+    value = detail["input"]
     if len(place) > 1 and "anyOf" in (schema_at(place[:-1]) or ()):
         place = place[:-1]  # For a union, pydantic appends the type that it tried.
     name = ".".join(shown_key(part) for part in place)
@@ -325,7 +327,8 @@ def _explain(detail: ErrorDetails) -> Iterator[str]:
 def _instead(place: tuple[str | int, ...]) -> str:
     """Return a sentence that suggests a replacement for an unknown setting."""
     names = [setting.name for setting in all_settings()]
-    section, leaf = ".".join(map(str, place[:-1])), str(place[-1]).lstrip("-").replace("-", "_")
+    section = ".".join(map(str, place[:-1]))
+    leaf = str(place[-1]).lstrip("-").replace("-", "_")
     names += ALIASES.values()
     if leaf in DERIVED:
         return DERIVED[leaf]

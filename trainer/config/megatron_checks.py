@@ -23,7 +23,9 @@ _FORMER_DEFAULTS: Final = {
 
 def megatron_problems(config: RunConfig) -> Iterator[str]:
     """Yield the conflicts in the settings of a job on Megatron's loop."""
-    script, parallel, checkpoint = config.script, config.parallel, config.checkpoint
+    script = config.script
+    parallel = config.parallel
+    checkpoint = config.checkpoint
     if not script.path:
         yield (
             "script.loop: Megatron's loop needs script.path. Generate the job file with `everstep "
@@ -66,7 +68,8 @@ def _resume_problems(config: RunConfig) -> Iterator[str]:
 
 
 def _skip_problems(config: RunConfig) -> Iterator[str]:
-    policy, megatron = config.rerun.on_correct_result, config.megatron
+    policy = config.rerun.on_correct_result
+    megatron = config.megatron
     if why := megatron.why_no_hooks or megatron.why_no_skips:
         problem = f"everstep cannot skip this script's iterations, because {why}."
         if config.data.leave_out:
@@ -153,7 +156,8 @@ def changed_settings(config: RunConfig) -> list[str]:
 def _changed(section: str, settings: Settings) -> Iterator[str]:
     """Yield the dotted names of a section's settings that differ from their defaults."""
     for name, field in type(settings).model_fields.items():
-        value, usual = getattr(settings, name), field.get_default(call_default_factory=True)
+        value = getattr(settings, name)
+        usual = field.get_default(call_default_factory=True)
         if isinstance(value, Settings):
             yield from _changed(f"{section}.{name}", value)
         elif value not in (usual, _FORMER_DEFAULTS.get(f"{section}.{name}", usual)):

@@ -9,7 +9,8 @@ from everstep.trainer.config.run import RunConfig
 
 def parallel_sizes(config: RunConfig) -> dict[str, int]:
     """Return the sizes by their usual names. A snapshot follows any data-parallel size."""
-    megatron, parallel = config.megatron, config.parallel
+    megatron = config.megatron
+    parallel = config.parallel
     sizes = {"TP": parallel.tensor, "PP": parallel.pipeline}
     sizes |= {"VPP": megatron.virtual_stages, "CP": megatron.context}
     sizes |= zip(("EP", "ETP"), megatron.expert_sizes, strict=False)

@@ -37,7 +37,8 @@ def thinned(share: LocalBatch, train: TrainConfig, step: int, places: int = 0) -
     `share` has the replica's sample ranges within the job's largest global batch. That largest
     batch has `places` samples, or `train.global_batch_size` if `places` is 0.
     """
-    size, full = batch_size(train, step), places or train.global_batch_size
+    size = batch_size(train, step)
+    full = places or train.global_batch_size
     # With a tolerance a step may end anywhere, and a failure may change its loss anyway.
     unit = train.micro_batch_size if train.fixed_microbatches and not train.batch_tolerance else 1
 

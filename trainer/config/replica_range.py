@@ -21,7 +21,8 @@ def why_fixed(config: RunConfig) -> str:
 def range_problems(config: RunConfig) -> Iterator[str]:
     """Yield the problems with parallel.min_replicas and parallel.max_replicas."""
     parallel = config.parallel
-    first, most = parallel.replicas, parallel.most_replicas
+    first = parallel.replicas
+    most = parallel.most_replicas
     if parallel.min_replicas > first:
         yield (
             f"parallel.min_replicas: {parallel.min_replicas} is more than the {first} replicas "
@@ -37,12 +38,18 @@ def range_problems(config: RunConfig) -> Iterator[str]:
 
 
 def _growth_problems(config: RunConfig) -> Iterator[str]:
-    parallel, train, most = config.parallel, config.train, config.parallel.most_replicas
-    together, context = parallel.ep_group, parallel.context
-    pieces, what = train.global_batch_size, "samples"
+    parallel = config.parallel
+    train = config.train
+    most = config.parallel.most_replicas
+    together = parallel.ep_group
+    context = parallel.context
+    pieces = train.global_batch_size
+    what = "samples"
     if config.on_megatron_loop:
-        together, context = config.megatron.replicas_together, config.megatron.context
-        pieces, what = pieces // train.micro_batch_size, "microbatches"
+        together = config.megatron.replicas_together
+        context = config.megatron.context
+        pieces = pieces // train.micro_batch_size
+        what = "microbatches"
     is_one_ep_group = parallel.shares_experts and parallel.ep_group == parallel.replicas
     if why := why_fixed(config):
         yield f"The job cannot change its number of replicas: {why}. Remove the setting."

@@ -502,7 +502,8 @@ class RunConfig(Settings):
 
     def _fill_cluster(self) -> None:
         """Derive cluster.devices_per_node or parallel.replicas, whichever is omitted."""
-        cluster, parallel = self.cluster, self.parallel
+        cluster = self.cluster
+        parallel = self.parallel
         slots = parallel.tensor * parallel.pipeline
         if "devices_per_node" not in cluster.model_fields_set:
             per_node, rest = divmod(parallel.devices + cluster.spare_devices, cluster.nodes)

@@ -80,7 +80,8 @@ class Schedule:
 
 def schedule_of(train: TrainConfig) -> Schedule:
     """Build the schedule that the `train` settings describe."""
-    full, by_samples = train.global_batch_size, train.schedule_by_samples
+    full = train.global_batch_size
+    by_samples = train.schedule_by_samples
 
     def batches(steps: float) -> float:
         if not (by_samples and train.schedule_follows_ramp):
@@ -89,7 +90,8 @@ def schedule_of(train: TrainConfig) -> Schedule:
             samples_before(train, int(steps)) + steps % 1 * batch_size(train, int(steps))
         ) / full
 
-    total, end = batches(train.schedule_steps), train.wsd_steps
+    total = batches(train.schedule_steps)
+    end = train.wsd_steps
     if train.schedule_follows_ramp:
         end = total - batches(max(0, train.schedule_steps - end))
     return Schedule(
@@ -139,10 +141,8 @@ def stage_schedules(train: TrainConfig) -> tuple[StageSchedule, ...]:
         if given.schedule_from_step is not None:
             origin = given.schedule_from_step
         elif named:
-            origin, end = (
-                first,
-                min(e for e in (*borders, max(train.steps, first + 1)) if e > first),
-            )
+            origin = first
+            end = min(e for e in (*borders, max(train.steps, first + 1)) if e > first)
             named = {
                 "learning_rate": _rates(found[-1], train, first - 1, 0)[0],
                 "min_learning_rate": None,
@@ -157,12 +157,14 @@ def stage_schedules(train: TrainConfig) -> tuple[StageSchedule, ...]:
 
 
 def _rates(own: StageSchedule, train: TrainConfig, step: int, lag: int) -> list[float]:
-    schedule, full = schedule_of(own.rates), train.global_batch_size
+    schedule = schedule_of(own.rates)
+    full = train.global_batch_size
     number = step + 1 - (own.origin or lag / full)
     if own.rates.schedule_by_samples:
         number = (samples_before(train, step) - lag) / full
     # Groups of parameters keep their proportions to the job's rates in every stage.
-    peaks, last = schedule.peak / train.learning_rate, train.last_learning_rate
+    peaks = schedule.peak / train.learning_rate
+    last = train.last_learning_rate
     groups = (
         replace(
             schedule,

@@ -128,9 +128,11 @@ def describe(width: int | None, loop: str | None = None) -> str:
 
 def _lines(setting: Setting, width: int | None, loop: str | None) -> list[str]:
     """Return one setting's lines in the list of `describe`."""
-    default, meaning = setting.default, setting.meaning
+    default = setting.default
+    meaning = setting.meaning
     if loop == "megatron":
-        default, meaning = setting.megatron_default or default, split_note(meaning).general
+        default = setting.megatron_default or default
+        meaning = split_note(meaning).general
     label = "" if loop else f" {setting.label}"
     alias = f" Alias: {setting.alias}." if setting.alias else ""
     head = f"{setting.name}: {default}"

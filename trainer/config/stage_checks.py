@@ -61,7 +61,9 @@ def _alone(config: RunConfig, given: StageConfig) -> Iterator[str]:
 
 
 def _in_order(config: RunConfig, before: TrainingStage, stage: TrainingStage) -> Iterator[str]:
-    train, parallel, first = config.train, config.parallel, stage.first_step
+    train = config.train
+    parallel = config.parallel
+    first = stage.first_step
     given = train.stages[stage.number - 1]
     if first <= before.first_step:
         begins = f"step {first}" if given.from_step else f"{given.from_tokens:,} tokens"

@@ -140,5 +140,6 @@ def _ramped(train: TrainConfig, step: int) -> int:
     samples = 0
     for part in train.batch_ramp:
         steps = min(step, part.steps)
-        samples, step = samples + steps * part.samples, step - steps
+        samples = samples + steps * part.samples
+        step = step - steps
     return samples + step * train.global_batch_size

@@ -78,7 +78,8 @@ def find_batch(run_dir: Path, step: int) -> tuple[TrainingData, range]:
     if not (earlier := [it for it in positions if it.step <= step]):
         first = min(it.step for it in positions) + 1
         raise DataError(f"{run_dir} has a record of its batches only from iteration {first} on.")
-    path, samples = run_dir / BATCHES / earlier[-1].data, earlier[-1].samples_of(step)
+    path = run_dir / BATCHES / earlier[-1].data
+    samples = earlier[-1].samples_of(step)
     data = parse(path.read_bytes(), TrainingData, str(path))
     batch = f"Iteration {step + 1} has samples {samples.start} to {samples.stop - 1}"
     if data.why_unknown:

@@ -42,9 +42,11 @@ class CheckedFile:
 
     def __init__(self, path: Path, descriptor: int) -> None:
         weakref.finalize(self, os.close, descriptor)
-        self._path, self._descriptor = path, descriptor
+        self._path = path
+        self._descriptor = descriptor
         found = os.fstat(descriptor)
-        self.size, self._changed_at = found.st_size, found.st_mtime_ns
+        self.size = found.st_size
+        self._changed_at = found.st_mtime_ns
         sums = path.with_suffix(".sums")
         self.has_sums = sums.exists()
         if self.has_sums:
@@ -76,7 +78,8 @@ class CheckedFile:
         return data[offset : offset + size]
 
     def _block(self, number: int) -> bytes:
-        start, stop = number * BLOCK_BYTES, min((number + 1) * BLOCK_BYTES, self.size)
+        start = number * BLOCK_BYTES
+        stop = min((number + 1) * BLOCK_BYTES, self.size)
         data = os.pread(self._descriptor, BLOCK_BYTES, start)
         found = xxh3_64_digest(data)
         if len(data) != stop - start or self._probes.get(number, found) != found:

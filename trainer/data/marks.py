@@ -20,7 +20,8 @@ MARKS: Final = ".marks"
 def open_marks(file: TokenFile) -> TokenFile | None:
     """Open the loss mask of a chat data set. Returns None for plain documents, or raises
     DataError."""
-    prefix, record = f"{file.prefix}{MARKS}", read_record(file.prefix)
+    prefix = f"{file.prefix}{MARKS}"
+    record = read_record(file.prefix)
     absent = [name for name in (f"{prefix}.bin", f"{prefix}.idx") if not located(name).exists()]
     if len(absent) == 2 and (record is None or record.marked_tokens is None):
         return None

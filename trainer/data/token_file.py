@@ -75,7 +75,8 @@ class TokenFile:
         Raises DataError if the file has changed or is damaged.
         """
         place = HEADER.size + self.lengths.nbytes + 8 * document
-        size, places = self.dtype.itemsize, os.pread(self.index, 16, place)
+        size = self.dtype.itemsize
+        places = os.pread(self.index, 16, place)
         begin, end = (int.from_bytes(raw, "little") for raw in (places[:8], places[8:]))
         if document == len(self.lengths) - 1:
             end = self.data.size
@@ -117,7 +118,8 @@ class TokenFile:
 def open_tokens(prefix: str) -> TokenFile:
     """Open PREFIX.idx and PREFIX.bin. Raises DataError if they are invalid or do not match."""
     index, data = (_open(prefix, suffix) for suffix in (".idx", ".bin"))
-    name, size = f"{prefix}.idx", os.fstat(index).st_size
+    name = f"{prefix}.idx"
+    size = os.fstat(index).st_size
     header = os.pread(index, HEADER.size, 0)
     if not header.startswith(MAGIC):
         raise DataError(

@@ -73,5 +73,6 @@ def _count_gpus(needs: Any) -> None:
 
 def _find_kernels(needs: Any) -> None:
     """Only Megatron can import the stand-ins of recurrent.py."""
-    is_installed, emulated = needs._is_installed, ("causal_conv1d", "fla", "mamba_ssm")
+    is_installed = needs._is_installed
+    emulated = ("causal_conv1d", "fla", "mamba_ssm")
     needs._is_installed = lambda module: module in emulated or is_installed(module)

@@ -38,7 +38,8 @@ library = ctypes.CDLL(str(built_library()))
 for names, arguments in _ARGUMENTS.items():
     for name in names.split():
         function = getattr(library, name)
-        function.argtypes, function.restype = arguments, c_int64
+        function.argtypes = arguments
+        function.restype = c_int64
 library.stop_trace.restype = c_char_p
 library.install(_on_report, _is_dead)
 # Tensors are still freed when Python can no longer be called.

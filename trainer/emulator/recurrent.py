@@ -67,7 +67,9 @@ def mamba_split_conv1d_scan_combined(
 ) -> Tensor:
     """Mamba-2 in its quadratic form (Dao and Gu 2024), with the gate and without the norm."""
     assert seq_idx is None, "The emulator's Mamba takes no packed sequences."
-    heads, length, skip = len(rates), zxbcdt.shape[1], named["D"]
+    heads = len(rates)
+    length = zxbcdt.shape[1]
+    skip = named["D"]
     inner = heads * (headdim or skip.shape[1])
     z, xbc, dt = zxbcdt.split([inner, len(weight), heads], -1)
     xbc = _convolved(xbc, weight, bias)
@@ -98,7 +100,9 @@ class RMSNorm(torch.nn.Module):
         dtype: torch.dtype,
     ) -> None:
         super().__init__()
-        self.eps, self.group_size, self.norm_before_gate = eps, group_size, norm_before_gate
+        self.eps = eps
+        self.group_size = group_size
+        self.norm_before_gate = norm_before_gate
         self.weight = torch.nn.Parameter(torch.ones(size, device=device, dtype=dtype))
 
     def forward(self, x: Tensor) -> Tensor:

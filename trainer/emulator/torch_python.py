@@ -29,7 +29,8 @@ def forget_initialization() -> None:
     No real driver can do that. It lets tests fork from a process that has Transformer Engine.
     """
     library.forget_initialization()
-    torch.cuda._initialized, torch.cuda._cached_device_count = False, None
+    torch.cuda._initialized = False
+    torch.cuda._cached_device_count = None
     torch.cuda._queued_calls.clear()
 
 
@@ -47,7 +48,8 @@ def _resize_storages() -> None:
 
 def _copy_storages() -> None:
     """`copy.deepcopy` and `torch.load` do that, and a CPU build cannot make a storage on a GPU."""
-    plain_clone, plain_to = _STORAGE.clone, _STORAGE.to
+    plain_clone = _STORAGE.clone
+    plain_to = _STORAGE.to
 
     def to(
         storage: torch.UntypedStorage, *, device: torch.device | str, non_blocking: bool = False
@@ -61,7 +63,8 @@ def _copy_storages() -> None:
             return plain_clone(storage)
         return _bytes_of(storage).clone().untyped_storage()
 
-    _STORAGE.clone, _STORAGE.to = clone, to
+    _STORAGE.clone = clone
+    _STORAGE.to = to
 
 
 def _bytes_of(storage: torch.UntypedStorage) -> Tensor:

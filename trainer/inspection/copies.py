@@ -26,7 +26,8 @@ def in_forked_children(count: int, function: Callable[[int], Result]) -> list[Re
 
     Raises ModelRefused for the first child that fails, and kills the others.
     """
-    parent, copies = os.getpid(), {}
+    parent = os.getpid()
+    copies = {}
     try:
         for rank in range(count):
             ours, theirs = Pipe()

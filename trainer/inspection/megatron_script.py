@@ -116,7 +116,8 @@ class _Read:
     has_gpu: bool = True
 
     def run(self, *folders: str) -> NoReturn:
-        found, before = reading.Findings(), set(sys.modules)
+        found = reading.Findings()
+        before = set(sys.modules)
         hooks.attach(grids := Grids())
         stand_ins = StandIns(self.gpu, is_available=self.has_gpu)
 

@@ -81,7 +81,8 @@ def checked(question: bytes) -> Answer:
 
     `question` is a JSON-encoded `Request`, which describes the model.
     """
-    request, found = msgspec.json.decode(question, type=Request), Answer()
+    request = msgspec.json.decode(question, type=Request)
+    found = Answer()
     if request.script:
         # Import this once, instead of in every child process.
         resolve_name("everstep.trainer.own_loop.step.script_preload")

@@ -148,7 +148,9 @@ class PrivateFiles:
     def _resolve(self, path: Any, folder: int | None = None, *, follows: bool = True) -> Path:
         """Return an absolute path without links, as the script sees it."""
         start = self._working_directory if folder is None else f"/proc/self/fd/{folder}"
-        left, found, links = [*Path(start, os.fsdecode(path)).parts], Path("/"), 0
+        left = [*Path(start, os.fsdecode(path)).parts]
+        found = Path("/")
+        links = 0
         while left:
             part = left.pop(0)
             found = found.parent if part == ".." else found / part
@@ -156,7 +158,9 @@ class PrivateFiles:
             is_descriptor = not left and found.parts[1:2] == ("proc",)
             may_follow = (left or follows) and links < _MOST_LINKS and not is_descriptor
             if may_follow and os.path.islink(place := self._place(found)):  # noqa: PTH114
-                left, found, links = [*place.readlink().parts, *left], found.parent, links + 1
+                left = [*place.readlink().parts, *left]
+                found = found.parent
+                links = links + 1
         return found
 
     def _place(self, seen: Path) -> Path:
@@ -231,7 +235,8 @@ class PrivateFiles:
     def _link(self, plain: Plain, source: Any, path: Any, *_: Any, **named: Any) -> None:
         if plain.__name__ == "link":
             # Writing to a hard link would change the real file.
-            plain, source = os.symlink, self._place(self._resolve(source, named.get("src_dir_fd")))
+            plain = os.symlink
+            source = self._place(self._resolve(source, named.get("src_dir_fd")))
         folder = named.get("dir_fd", named.get("dst_dir_fd"))
         self._create(partial(plain, source), path, dir_fd=folder)
 

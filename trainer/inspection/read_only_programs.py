@@ -21,7 +21,8 @@ def install(scratch: Path, is_exempt: Callable[[], bool]) -> None:
     """Let programs write only to `scratch`, their TMPDIR, if the kernel can enforce that."""
     if not landlock.version():
         return
-    plain, rules = subprocess.Popen.__init__, landlock.ruleset([scratch])
+    plain = subprocess.Popen.__init__
+    rules = landlock.ruleset([scratch])
 
     def start(program: subprocess.Popen[Any], *given: Any, **named: Any) -> None:
         if is_exempt():

@@ -142,7 +142,8 @@ def _private_folder() -> Path:
 
 def _kill_descendants() -> None:
     """Stop all processes before killing any, so that none reacts to the death of another."""
-    stopped, trackers = [], []
+    stopped = []
+    trackers = []
     for process in psutil.Process().children(recursive=True):
         with suppress(psutil.Error):
             # This one frees the script's shared memory and semaphores once the others are gone.

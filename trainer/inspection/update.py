@@ -68,7 +68,8 @@ def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
 
 
 def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
-    request, first_code = order.request, snapshot.current()
+    request = order.request
+    first_code = snapshot.current()
     assert first_code is not None, "Every script has a snapshot."
     config = updated(started_with, order.current)
     code = code_changes.with_changes(first_code, order.current.files if order.current else b"")

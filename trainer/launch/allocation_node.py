@@ -496,7 +496,9 @@ def _write_if_changed(path: Path, text: str) -> None:
 @contextmanager
 def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
     """Show the job's progress in a `with` block. Yield a function that prints an extra line."""
-    config, run_dir, over = job.config, job.run.run_dir, threading.Event()
+    config = job.config
+    run_dir = job.run.run_dir
+    over = threading.Event()
     with shown_job(config, config.job, job.run.logs, (0,)) as listener:
         tail = RunTail(run_dir, listener)
 

@@ -114,7 +114,8 @@ def _owner(run: RunSpec) -> Owner:
     A resumed run keeps its owner name, so that it does not wait for its own earlier claim. This is
     safe because a run directory has only one launcher at a time.
     """
-    location, run_dir = run.checkpoint.location, run.run_dir.resolve()
+    location = run.checkpoint.location
+    run_dir = run.run_dir.resolve()
     who = f"job {run.job} in {run_dir} on {socket.gethostname()}"
     is_within = "://" not in location and Path(location).resolve().is_relative_to(run_dir)
     return Owner(location, "run" if is_within else xxh3_64_hexdigest(os.fsencode(who)), who)

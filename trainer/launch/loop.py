@@ -145,6 +145,7 @@ class Loop(ABC, Generic[Found]):
 
     def check_faults(self, faults: Iterable[Fault]) -> None:
         """Raise FaultsError unless every fault can fire in this job."""
-        config, train = self.config, self.config.train
+        config = self.config
+        train = self.config.train
         sizes = config.parallel, config.cluster, train.steps, train.global_batch_size
         check_faults(faults, *sizes, config.store, self.fault_problems)

@@ -115,7 +115,8 @@ def _packages(start: Start) -> Iterator[str]:
 
 def _recurrent_kernels(start: Start) -> Iterator[str]:
     """Check for the kernels that Mamba and gated delta net layers need on GPUs."""
-    fields, needed = start.config.model.megatron, dict[str, str]()
+    fields = start.config.model.megatron
+    needed = dict[str, str]()
     if "M" in str(fields.get("hybrid_layer_pattern")):
         needed |= {"causal_conv1d": "causal-conv1d", "mamba_ssm": "mamba-ssm"}
     if fields.get("experimental_attention_variant") in ("gated_delta_net", "gdn"):
@@ -133,7 +134,8 @@ def _accelerators(start: Start) -> Iterator[str]:
     present = count_accelerators()
     if not start.nodes or present is None:
         return
-    config, cluster = start.config, start.config.cluster
+    config = start.config
+    cluster = start.config.cluster
     needs_all = start.whole and not cluster.share_gpus
     is_short = needs_all and 0 < present < cluster.devices
     most = len(start.nodes) * cluster.devices_per_node
@@ -158,7 +160,8 @@ def _accelerators(start: Start) -> Iterator[str]:
 
 
 def _snapshot_memory(start: Start) -> Iterator[str]:
-    config, cluster = start.config, start.config.cluster
+    config = start.config
+    cluster = start.config.cluster
     state_bytes = 0 if config.megatron.without_snapshots else config.megatron.state_bytes
     # A job with checkpoints can do without snapshots, and its ranks will say so.
     if start.nodes and state_bytes and not config.checkpoint.is_on:
@@ -227,7 +230,8 @@ def _checkpoints(start: Start) -> Iterator[str]:
                 f"checkpoint.local.directory: {problem}. Choose another directory, or remove this "
                 "setting."
             )
-    loop, location = loop_of(start.config), resolved.location
+    loop = loop_of(start.config)
+    location = resolved.location
     path = settings.location.removeprefix("file://")
     problem = None
     if "://" not in path:

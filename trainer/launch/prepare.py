@@ -65,7 +65,8 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     if config.megatron.facts_from != "read":
         # A job that has lost its hooks no longer sees the steps in which these would fire.
         faults = tuple(fault for fault in faults if not any(loop.fault_problems(fault)))
-    found, refusal = None, None
+    found = None
+    refusal = None
     try:
         # This comes first, because it waits for storage that the preflight checks need too.
         if role.existing is not Existing.REPLACE:

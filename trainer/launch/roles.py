@@ -277,7 +277,8 @@ async def _until_signal() -> None:
 
 
 def _check_node(config: RunConfig, node: int) -> None:
-    nodes, most = config.cluster.nodes, nodes_for(config.cluster, config.parallel)
+    nodes = config.cluster.nodes
+    most = nodes_for(config.cluster, config.parallel)
     if not 0 <= node < most:
         optional = f", and up to {most} with parallel.max_replicas" * (most > nodes)
         raise ValueError(

@@ -125,7 +125,8 @@ class Launch(Command):
 
     def _on_megatron(self, script: Script) -> ScriptJob:
         cluster = self._cluster()
-        devices, spares = cluster["nodes"] * cluster["devices_per_node"], cluster["spare_devices"]
+        devices = cluster["nodes"] * cluster["devices_per_node"]
+        spares = cluster["spare_devices"]
         if 0 < devices <= spares:
             raise ValueError(
                 f"cluster.spare_devices: With {spares} spares, none of the {devices} GPUs is left "

@@ -36,7 +36,9 @@ def job_shape(config: RunConfig) -> JobShape:
     if config.on_megatron_loop:
         return replace(shape_from_flags(config), scaling=_replica_range(config), left_out=left_out)
     validated_metadata(config)
-    model, parallel, train = sharded(config), config.parallel, config.train
+    model = sharded(config)
+    parallel = config.parallel
+    train = config.train
     stages = [
         stage_chunks(model.layers, parallel.pipeline, stage, parallel.virtual_pipeline)
         for stage in range(parallel.pipeline)
@@ -83,13 +85,15 @@ def job_shape(config: RunConfig) -> JobShape:
 
 
 def _replica_range(config: RunConfig) -> ReplicaRange:
-    parallel, spares = config.parallel, config.cluster.spare_devices
+    parallel = config.parallel
+    spares = config.cluster.spare_devices
     sizes = parallel.replicas, parallel.min_replicas, parallel.most_replicas
     return ReplicaRange(*sizes, spares, why_fixed(config))
 
 
 def _with_ep_groups(shape: JobShape, config: RunConfig) -> JobShape:
-    parallel, atoms = config.parallel, {axis: shape.counts.of(axis) for axis in shape.counts.axes}
+    parallel = config.parallel
+    atoms = {axis: shape.counts.of(axis) for axis in shape.counts.axes}
     axis = EXPERT_BLOCK if EXPERT_BLOCK in atoms else EXPERT
     owned = atoms.pop(axis) if parallel.shares_experts else 0
     shape = replace(shape, counts=AtomCounts.by_axis(atoms))

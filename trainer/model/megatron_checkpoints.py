@@ -70,11 +70,13 @@ class Stored:
     def size_and_time(self) -> tuple[int, float]:
         """Return the checkpoint's size in bytes and its latest mtime, or zeros if it has no
         files."""
-        size, written = 0, 0.0
+        size = 0
+        written = 0.0
         # Megatron may remove the checkpoint at any time.
         with suppress(FileNotFoundError):
             for found in (path.stat() for path in self.folder.rglob("*") if path.is_file()):
-                size, written = size + found.st_size, max(written, found.st_mtime)
+                size = size + found.st_size
+                written = max(written, found.st_mtime)
         return size, written
 
 
@@ -206,7 +208,8 @@ def _of_manifest(folder: Path, in_full: Callable[[Path], bool]) -> tuple[list[st
         return [], set()
     except (ValueError, LookupError, TypeError) as error:
         return [f"{folder / MANIFEST}: cannot be read: {error}"], set()
-    damages, intact = [], set()
+    damages = []
+    intact = set()
     for name, expected in digests.items():
         if not (path := folder / Path(name).name).is_file():
             damages.append(f"{path}: missing")
@@ -262,7 +265,8 @@ def _of_shard(path: Path, items: list[tuple[str, Any]], in_full: bool) -> Iterat
     if not path.is_file():
         yield "missing"
         return
-    size, needed = path.stat().st_size, max(place.offset + place.length for _, place in items)
+    size = path.stat().st_size
+    needed = max(place.offset + place.length for _, place in items)
     if size < needed:
         yield f"truncated: it has {size:,} of {needed:,} bytes"
         return

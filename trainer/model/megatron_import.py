@@ -69,7 +69,8 @@ def may_precede_fork(action: Callable[[], None]) -> bool:
         driver = ctypes.CDLL(DRIVER)
     except OSError:
         return True
-    parent, copy = os.getpid(), os.fork()
+    parent = os.getpid()
+    copy = os.fork()
     if copy == 0:
         answer = 0
         try:

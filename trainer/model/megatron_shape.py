@@ -29,16 +29,16 @@ USUAL_UTILIZATION = 0.4
 
 def shape_from_flags(config: RunConfig) -> JobShape:
     """Return the planner's inputs for a job on Megatron's loop, as if it started at step 0."""
-    cluster, parallel, train, megatron = (
-        config.cluster,
-        config.parallel,
-        config.train,
-        config.megatron,
-    )
+    cluster = config.cluster
+    parallel = config.parallel
+    train = config.train
+    megatron = config.megatron
     together = megatron.replicas_together
-    fewest, why = -(-parallel.min_replicas // together) * together, ""
+    fewest = -(-parallel.min_replicas // together) * together
+    why = ""
     if megatron.why_not_fewer:
-        fewest, why = parallel.replicas, megatron.why_not_fewer
+        fewest = parallel.replicas
+        why = megatron.why_not_fewer
     elif parallel.min_replicas > together:
         why = f"parallel.min_replicas is {parallel.min_replicas}"
     elif together > 1:
@@ -95,7 +95,8 @@ def shape_from_flags(config: RunConfig) -> JobShape:
 
 def obstacles_of(config: RunConfig) -> Obstacles:
     """Return what limits the job's level of protection, as far as its settings show."""
-    megatron, rules = config.megatron, shape_from_flags(config).megatron
+    megatron = config.megatron
+    rules = shape_from_flags(config).megatron
     assert rules is not None
     if megatron.why_no_hooks:
         return Obstacles(hooks=megatron.why_no_hooks)
@@ -104,7 +105,8 @@ def obstacles_of(config: RunConfig) -> Obstacles:
         why = rules.why_not_fewer or "the job has a single replica"
         spares = _spares_for_a_gpu(config, rules)
         why_not_fewer = f"{why}, so a lost GPU needs {spares}; run more data-parallel replicas"
-    why_no_guests, tensor = rules.why_no_guests, config.parallel.tensor
+    why_no_guests = rules.why_no_guests
+    tensor = config.parallel.tensor
     # Expert-parallel replicas can also continue without one of them, at the same TP degree.
     shares_experts = megatron.replicas_together > megatron.context
     guests = megatron.guests
@@ -133,7 +135,8 @@ def module_grids(config: RunConfig) -> tuple[ModuleGrid, ...]:
 
 def _neighbors(config: RunConfig) -> tuple[int, bool]:
     """Return how many consecutive ranks must share an NVLink domain, and whether even a host."""
-    cluster, megatron = config.cluster, config.megatron
+    cluster = config.cluster
+    megatron = config.megatron
     if megatron.why_no_hooks and not (megatron.neighbors or cluster.tensor_across_nodes):
         # The command's groups are unknown, but the size of any that fits a node divides this.
         ranks = gcd(cluster.devices_per_node, config.parallel.devices)
@@ -156,7 +159,8 @@ def _why_no_plain_resume(config: RunConfig) -> str:
 
 def _shares_save(config: RunConfig) -> bool:
     """Return whether the run starts from --save, but not at the latest iteration there."""
-    load, save = config.megatron.load, config.checkpoint.location
+    load = config.megatron.load
+    save = config.checkpoint.location
     is_same = is_same_folder(load.folder, save)
     return is_same and (load.finetune or bool(load.step) or load.iteration is not None)
 
@@ -183,7 +187,8 @@ def _guest_rules(config: RunConfig) -> GuestRules:
 def _megatron_model(config: RunConfig) -> MegatronModel | None:
     if (model := config.megatron.guests.model) is None:
         return None
-    train, given = config.train, model.model_dump()
+    train = config.train
+    given = model.model_dump()
     sizes = Sizes(
         tensor=config.parallel.tensor,
         sequence=train.seq_length if given.pop("sequence_parallel") else 0,

@@ -129,7 +129,8 @@ class LossCurve:
 
     def _judge(self, point: Point, by_rule: Bounds) -> Reading:
         step, loss, norm = point
-        loss_level, norm_level = self._loss_level.value, self._norm_level.value
+        loss_level = self._loss_level.value
+        norm_level = self._norm_level.value
         rise = Rise(loss / loss_level, norm / norm_level)
         large = Bounds(LARGE_RISE * loss_level, LARGE_RISE * norm_level)
         bounds = Bounds(min(by_rule.loss, large.loss), min(by_rule.grad_norm, large.grad_norm))
@@ -143,7 +144,8 @@ class LossCurve:
             is_borderline = self._is_borderline(point, bounds)
             return Reading(point, None, bounds, is_borderline=is_borderline, rise=rise)
         if self.spike_since is None:
-            self.spike_since, self._normal = step, bounds
+            self.spike_since = step
+            self._normal = bounds
         if in_a_row <= 1:
             self._first = step
         reading = Reading(point, kind, bounds, in_a_row, self._first, rise=rise)

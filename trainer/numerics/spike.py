@@ -91,7 +91,8 @@ class SpikeDetector:
     @property
     def bounds(self) -> Bounds | None:
         """The spike bounds of the next step, or None while too few steps are known."""
-        loss, grad_norm = self._loss.bound, self._grad_norm.bound
+        loss = self._loss.bound
+        grad_norm = self._grad_norm.bound
         return None if loss is None or grad_norm is None else Bounds(loss, grad_norm)
 
     def observe(self, loss: float, grad_norm: float, in_a_row: int) -> None:
@@ -117,7 +118,8 @@ class _Scatter:
 
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None
-        self._threshold, self._patience = settings.threshold, settings.patience
+        self._threshold = settings.threshold
+        self._patience = settings.patience
         self._values: deque[float] = deque(maxlen=max(2, settings.window // STEPS_PER_TREND))
         # The recent deviations from the trend, in a ring buffer because their order is irrelevant.
         self._above = np.zeros(settings.window)
@@ -140,7 +142,9 @@ class _Scatter:
             self._update_bound()
 
     def _update_bound(self) -> None:
-        above, trend, window = np.sort(self._above), _middle(self._values), len(self._above)
+        above = np.sort(self._above)
+        trend = _middle(self._values)
+        window = len(self._above)
         middle = above[window // 2]
         deviation = np.sort(np.abs(above - middle))[window // 2]
         deviation = max(deviation, QUIET * max(1.0, abs(trend)))
@@ -178,7 +182,8 @@ class _LargestOfFirst:
     def __init__(self, settings: SpikeConfig) -> None:
         self.bound: float | None = None
         self._factor = settings.threshold
-        self._known, self._largest = 0, 0.0
+        self._known = 0
+        self._largest = 0.0
 
     def observe(self, value: float, in_a_row: int) -> None:
         if self._known < FIRST_VALUES:

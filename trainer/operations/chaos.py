@@ -105,7 +105,8 @@ class Campaign:
     def run(self, job: RunningJob, faults: float, seconds: float) -> None:
         """Inject up to `faults` faults within `seconds`. Raises ValueError if none applies."""
         job.require_steps("chaos")
-        rng, until = Random(self.seed), time.monotonic() + seconds
+        rng = Random(self.seed)
+        until = time.monotonic() + seconds
         self._until = until
         if not self._await_recovery(job):
             return
@@ -152,7 +153,8 @@ class Campaign:
         try:
             job.inject(entry)
         except (ValueError, OSError) as error:
-            self.ended, self.has_failed = f"the {name} fault was not injected: {error}", True
+            self.ended = f"the {name} fault was not injected: {error}"
+            self.has_failed = True
             return False
         # Some faults fire only during the next save.
         if not job.wait(lambda: injected.fired_at, 10 * _patience(job)):
@@ -229,7 +231,8 @@ def _patience(job: RunningJob) -> float:
 
 def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], frozenset[str]]:
     """Draw a random fault. Return it as an entry of a faults file, with the devices it targets."""
-    kind, parallel = job.loop.campaign.kinds[name], job.config.parallel
+    kind = job.loop.campaign.kinds[name]
+    parallel = job.config.parallel
     sizes = parallel.most_replicas, parallel.pipeline, parallel.tensor
     position = Coordinate(*map(rng.randrange, sizes))
     while not job.stats.members.get(str(position)):
@@ -248,10 +251,8 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         devices = [f"node{node}/{index}" for index in range(job.config.cluster.devices_per_node)]
     entry: dict[str, Any] = {"at_seconds": 0, "kind": kind.kind, "target": target}
     if kind.target == "slot" and kind.event is FailureEntry:
-        phases, parallel = (
-            ["forward", "backward", "grad_sync", "vote", "optimizer"],
-            job.config.parallel,
-        )
+        phases = ["forward", "backward", "grad_sync", "vote", "optimizer"]
+        parallel = job.config.parallel
         # A stage may have no experts.
         phases += ["dispatch"] * (parallel.shares_experts and parallel.pipeline == 1)
         entry["phase"] = rng.choice(phases + ["keys"] * (parallel.context > 1))

@@ -83,7 +83,8 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
         what = f"fault {number} ({fired.fault.kind}) of {', '.join(sorted(fired.names))}"
         typer.echo(f"Healing {what}.", err=True)
         job.request(HealRequested(number))
-    names, began = {name for fired in chosen.values() for name in fired.names}, time.monotonic()
+    names = {name for fired in chosen.values() for name in fired.names}
+    began = time.monotonic()
     killed = {one for fired in chosen.values() if fired.fault.fails_worker for one in fired.members}
 
     def missing() -> list[str]:
@@ -91,7 +92,8 @@ def heal(run_dir: Path, target: Mapping[str, int]) -> ExitCode:
         return sorted(names - {member.partition(end)[0] for member in ready for end in "#/"})
 
     while not job.wait(lambda: not missing(), PROGRESS_SECONDS):
-        waited, devices = time.monotonic() - began, ", ".join(missing())
+        waited = time.monotonic() - began
+        devices = ", ".join(missing())
         if job.is_over or waited > job.config.health.spawn_timeout_seconds + CHECKS_SECONDS:
             typer.echo(
                 f"No worker is ready on {devices}. See `everstep status {run_dir}`.", err=True

@@ -35,7 +35,8 @@ STORE_SECONDS = 30.0
 DIAGNOSTICS = "NVIDIA diagnostics (dcgmi)"
 KEPT_SPEEDS = 5
 PCI_DEVICES = Path("/sys/bus/pci/devices")
-_NVIDIA, _DISPLAY_CONTROLLER = "0x10de", "0x03"
+_NVIDIA = "0x10de"
+_DISPLAY_CONTROLLER = "0x03"
 EXIT_CODES = {Outcome.WRONG: 2, Outcome.SLOW: 1, Outcome.HEALTHY: 0}
 """The exit code for the worst outcome. The code is 3 if nothing could be tested."""
 

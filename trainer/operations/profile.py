@@ -32,7 +32,8 @@ PROGRESS_SECONDS = 5.0
 
 def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileRequested:
     """Return the request to profile the ranks that the `words` of --rank name."""
-    stats, ranks = job.stats, set[int]()
+    stats = job.stats
+    ranks = set[int]()
     for word in ",".join(words).split(","):
         spelled = f"0-{stats.active - 1}" if word == "all" else word.strip()
         if not (found := re.fullmatch(r"(\d{1,9})(?:-(\d{1,9}))?", spelled)):
@@ -49,7 +50,8 @@ def profile_request(job: RunningJob, words: list[str], steps: int) -> ProfileReq
     late = LATE_STEPS if stats.trained else stats.time_breakdown.late_steps
     ahead = LEAD_SECONDS / seconds + late
     lead = LEAD_STEPS + math.ceil(ahead) if len(ranks) > 1 else 0
-    generation, ordered = stats.plan.generation, tuple(sorted(ranks))
+    generation = stats.plan.generation
+    ordered = tuple(sorted(ranks))
     return ProfileRequested(uuid4().int % 10**6, generation, ordered, job.step + lead, steps)
 
 
@@ -59,7 +61,9 @@ class ProfileProgress:
     _request: ProfileRequested
 
     def __init__(self, job: RunningJob, seconds: float) -> None:
-        self._job, self._seconds, self._began = job, seconds, time.monotonic()
+        self._job = job
+        self._seconds = seconds
+        self._began = time.monotonic()
         self._loop = job.config.script.loop
         self._ranks: dict[int, ProfileEntry] = {}
         """The newest entry of each rank."""
@@ -91,7 +95,8 @@ class ProfileProgress:
         The command exits if its timeout expires, or if the job ends or stops training.
         """
 
-        job, until = self._job, self._began + self._seconds
+        job = self._job
+        until = self._began + self._seconds
         while not job.wait(happened, min(PROGRESS_SECONDS, until - time.monotonic())):
             status = status_now(job.stats, job.run_dir)
             states = Counter(trace.state for trace in self._ranks.values())
@@ -124,7 +129,8 @@ class ProfileProgress:
 
     def _is_done(self) -> bool:
 
-        job, plan = self._job, self._job.stats.plan
+        job = self._job
+        plan = self._job.stats.plan
         if plan is not None and plan.generation != self._request.generation:
             # Only a process that outlives its generation can finish its file.
             ready = () if job.loop.restarts_ranks else job.stats.ready.values()

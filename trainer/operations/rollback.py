@@ -45,7 +45,8 @@ class Rollback:
 
     def __init__(self, run_dir: Path) -> None:
         open_run(run_dir)  # A job that never started has a status, but nothing to roll back.
-        self._run_dir, self._status = run_dir, StatusReader(run_dir).read()
+        self._run_dir = run_dir
+        self._status = StatusReader(run_dir).read()
         config = config_of_run(run_dir)
         if problem := loop_of(config).rollback_problem():
             raise ValueError(f"The job in {run_dir} {problem}")
@@ -78,7 +79,8 @@ class Rollback:
 
     def _lock_if_stopped(self, locks: ExitStack) -> bool:
         """Return whether the job has ended or was killed, and if so keep it from starting."""
-        run_dir, condition = self._run_dir, self._status.condition
+        run_dir = self._run_dir
+        condition = self._status.condition
         has_launcher = (run_dir / LOCK).exists()
         # A job with its own etcd outlives its controllers, so there silence proves nothing.
         is_silent = condition is Condition.SILENT and (run_dir / "allocations").exists()
@@ -104,7 +106,9 @@ class Rollback:
 
     def _ask_controller(self, request: RollbackRequested) -> bool:
         """Have the running job roll back, and return whether it has answered."""
-        job, answers, trained = RunningJob(self._run_dir), list[RollbackEntry](), [0]
+        job = RunningJob(self._run_dir)
+        answers = list[RollbackEntry]()
+        trained = [0]
 
         def listen(entry: object) -> None:
             match entry:
@@ -137,7 +141,8 @@ class Rollback:
 
     def _change_files(self, request: RollbackRequested) -> None:
         """Journal the rollback as a controller would, and then carry it out in --save."""
-        save, history = self._save, self._history
+        save = self._save
+        history = self._history
         self._check_save()
         reached = max(self._status.step + 1, self._saved.newest())
         if request.step > reached:
@@ -157,7 +162,8 @@ class Rollback:
             typer.echo(f"That is a snapshot, so torchrun would resume from iteration {tracked}.")
 
     def _check_save(self) -> None:
-        run_dir, save = self._run_dir.resolve(), self._save
+        run_dir = self._run_dir.resolve()
+        save = self._save
         if not save:
             raise ValueError("The job has stopped and has no --save, so it has no earlier state.")
         if not Path(save).is_dir():
@@ -166,8 +172,10 @@ class Rollback:
 
     def _journal(self, request: RollbackRequested, abandoned: Range) -> None:
         # The job's clock has stopped, and the time since is not the job's.
-        at, generation = self._history.last_at, self._history.generation
-        first, last = abandoned.start, abandoned.stop - 1
+        at = self._history.last_at
+        generation = self._history.generation
+        first = abandoned.start
+        last = abandoned.stop - 1
         ranges = [(part.start, part.stop - 1) for part in request.skips]
         entries = (
             UserRequestEntry(
@@ -217,7 +225,8 @@ def _returns_to(iteration: int, request: RollbackRequested) -> str:
 
 def _wait(job: RunningJob, happened: Callable[[], object]) -> bool:
     """Show progress until `happened` is true. Return False if the job ends first."""
-    began, stats = time.monotonic(), job.stats
+    began = time.monotonic()
+    stats = job.stats
     while not job.wait(happened, PROGRESS_SECONDS):
         if job.is_over:
             typer.echo(f"The job has ended. {outcome_line(stats.condition, stats.reason)}")

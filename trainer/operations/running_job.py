@@ -29,7 +29,8 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.views.status import open_run
 
-LOOK_SECONDS, PROGRESS_SECONDS = 0.1, 10.0
+LOOK_SECONDS = 0.1
+PROGRESS_SECONDS = 10.0
 TAKE_SECONDS = 90.0
 """The time allowed for the controller to accept a command's request. On NFS, a new file may take a
 minute to appear."""

@@ -47,13 +47,15 @@ class ScaleProgress:
     config: RunConfig
 
     def __init__(self, request: ScaleRequested, waits: bool, seconds: float) -> None:
-        self.request, self._waits = request, waits
+        self.request = request
+        self._waits = waits
         self.code: ExitCode | None = None
         self.adds_agents = True
         """Whether the user, and not a launcher or an allocation, starts the job's agents."""
         self.free: list[int] = []
         self._is_accepted = False
-        self._began, self._seconds = time.monotonic(), seconds
+        self._began = time.monotonic()
+        self._seconds = seconds
 
     def listen(self, entry: object) -> None:
         """Print a job event that concerns this `everstep scale` request.
@@ -126,8 +128,10 @@ class ScaleProgress:
 def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterator[str]:
     """Yield instructions and warnings for the user about the requested number of replicas."""
 
-    cluster, parallel = config.cluster, config.parallel
-    nodes, last = nodes_for(cluster, parallel, replicas), nodes_for(cluster, parallel) - 1
+    cluster = config.cluster
+    parallel = config.parallel
+    nodes = nodes_for(cluster, parallel, replicas)
+    last = nodes_for(cluster, parallel) - 1
     if adds_agents:
         yield (
             f"This size needs {counted(nodes, 'node')}. If the job has fewer, start `everstep "

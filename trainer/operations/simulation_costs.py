@@ -51,7 +51,9 @@ def _measure(run_dir: Path) -> dict[str, float]:
     large jobs, and would make the recoveries of a small job look too good. Raises ValueError if the
     run has no measured step or no recovery.
     """
-    time_breakdown, measured, plans = TimeBreakdown(), defaultdict[str, list[float]](list), []
+    time_breakdown = TimeBreakdown()
+    measured = defaultdict[str, list[float]](list)
+    plans = []
     started_at: float | None = None
     starts: list[float] = []  # the seconds from each start to its first commit
     in_place: set[int] = set()  # the generations in which ranks kept their processes

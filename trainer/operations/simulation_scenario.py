@@ -100,7 +100,8 @@ def scenario_of(
 
     `gpu_memory` is in GiB, and `fields` has additional fields of the scenario. Raises ValueError.
     """
-    cluster, other = config.cluster, None
+    cluster = config.cluster
+    other = None
     if config.megatron.modules:
         raise ValueError("A MIMO job whose modules have their own GPUs cannot be simulated.")
     host = cluster.devices_per_node
@@ -145,14 +146,17 @@ def scenario_of(
 
 def _between_saves(config: RunConfig, step: float) -> float:
     """Return the seconds between two checkpoints on Megatron's loop, or inf if it saves none."""
-    steps, seconds = config.checkpoint.every_steps, config.checkpoint.every_seconds
+    steps = config.checkpoint.every_steps
+    seconds = config.checkpoint.every_seconds
     by_timer = LONGEST_SECONDS if seconds == "auto" else seconds or inf
     return min(by_timer, steps * step if steps else inf)
 
 
 def _hang_costs(config: RunConfig, step: float) -> dict[str, float]:
     """Return how long Megatron's loop waits for a hung step, and then for the hung rank."""
-    health, train, parallel = config.health, config.train, config.parallel
+    health = config.health
+    train = config.train
+    parallel = config.parallel
     if not config.on_megatron_loop:
         health = health.model_copy(update=HEALTH | health.model_dump(exclude_defaults=True))
     # A rank's longest wait is that for one microbatch to pass through all stages and back.
@@ -165,7 +169,8 @@ def _hang_costs(config: RunConfig, step: float) -> dict[str, float]:
 
 def _shape_on_cluster(config: RunConfig, domain: int, gpu_memory: int) -> JobShape:
     """Return the planner's inputs, with what a running job would know about its GPUs."""
-    cluster, tensor = config.cluster, config.parallel.tensor
+    cluster = config.cluster
+    tensor = config.parallel.tensor
     fits_rack = config.on_megatron_loop and cluster.devices_per_node < domain >= tensor
     must_span = cluster.devices_per_node % tensor > 0 and not fits_rack
     rules = {
@@ -190,7 +195,8 @@ def on_megatron(config: RunConfig) -> RunConfig:
     Like NVIDIA's recipes, it overlaps TP communication in a dense model, and uses DeepEP if the
     experts span nodes. A guest loses both. Raises ValueError if the job file lacks the sizes.
     """
-    parallel, sizes = config.parallel, _model_sizes(config)
+    parallel = config.parallel
+    sizes = _model_sizes(config)
     deep_ep = parallel.expert > _DEEP_EP_RANKS and parallel.expert % _DEEP_EP_RANKS == 0
     deep_ep &= config.cluster.devices_per_node % _DEEP_EP_RANKS == 0
     sizes |= {"flex_dispatcher": deep_ep, "ep_overlap": deep_ep}
@@ -214,7 +220,9 @@ def on_megatron(config: RunConfig) -> RunConfig:
 
 def _model_sizes(config: RunConfig) -> dict[str, Any]:
     """Return the setting megatron.guests.model for a job of everstep's loop."""
-    model, parallel, extra = config.model, config.parallel, dict[str, Any](config.model.megatron)
+    model = config.model
+    parallel = config.parallel
+    extra = dict[str, Any](config.model.megatron)
     if not ((hidden := model.hidden_size) and model.num_layers and model.num_attention_heads):
         raise ValueError("The job file does not have the sizes of its model.")
     sizes: dict[str, Any] = {ours: getattr(model, theirs) or 0 for ours, theirs in _SIZES.items()}

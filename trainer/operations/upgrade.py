@@ -108,7 +108,8 @@ class Upgrade:
 
     async def _change(self, store: Store) -> ExitCode:
         """Upgrade a job that is training."""
-        file, name = self.file, self.file.job
+        file = self.file
+        name = self.file.job
         await self._await_controllers(store)
         job = await asyncio.to_thread(RunningJob, self.run_dir)
         before = await store.get(applied_file_key(name)) or await store.get(file_key(name))
@@ -148,7 +149,8 @@ class Upgrade:
         self, job: RunningJob, before: bytes | None, image_problem: str | None
     ) -> UpdateRequested | None:
         """Return the update since the file `before`, or a refusal for the job to record."""
-        id, file = uuid4().hex[:8], self.file
+        id = uuid4().hex[:8]
+        file = self.file
         try:
             if before is None:
                 raise file.needs_stop("The job was started without the chart's upgradeHook")
@@ -213,7 +215,8 @@ class Upgrade:
             RunningJob(self.run_dir)
         except (ValueError, OSError):
             return
-        old, new = read_config(self.run_dir), self.file.store
+        old = read_config(self.run_dir)
+        new = self.file.store
         was = old["job"], old["store"].get("prefix"), tuple(old["store"]["endpoints"])
         if was != (self.file.job, new.prefix, new.endpoints):
             raise ValueError(

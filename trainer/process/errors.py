@@ -61,7 +61,8 @@ def recording_errors(spec: WorkerSpec) -> Iterator[None]:
             finally:
                 os._exit(1)
 
-    usual, threading.excepthook = threading.excepthook, end
+    usual = threading.excepthook
+    threading.excepthook = end
     try:
         yield
     except Exception as error:

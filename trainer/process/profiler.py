@@ -47,14 +47,17 @@ class Profiler:
     """The profiler of one worker process, which serves `everstep profile` requests from `link`."""
 
     def __init__(self, spec: WorkerSpec, link: AgentLink, has_gpu: bool) -> None:
-        self._spec, self._link, self._has_gpu = spec, link, has_gpu
+        self._spec = spec
+        self._link = link
+        self._has_gpu = has_gpu
         self._requests: deque[ProfileRequested] = deque()
         link.on_profile = self._requests.append
         self._seen: set[int] = set()
         self._note: ProfileProgress | None = None
         """The profile that waits for its first step, or is being recorded."""
         self._profile: profiler.profile | None = None
-        self._guards, self._step_range = ExitStack(), ExitStack()
+        self._guards = ExitStack()
+        self._step_range = ExitStack()
         self._writer = threading.Thread()
 
     def step_begins(self, step: int, plan: Plan, rank: int) -> None:
@@ -88,7 +91,8 @@ class Profiler:
         self._seen.add(request.id)
         if rank not in request.ranks:
             return
-        who, steps = (self._spec.member, rank), (request.first_step, request.steps)
+        who = (self._spec.member, rank)
+        steps = (request.first_step, request.steps)
         note = ProfileProgress(request.id, generation, *who, ProfileState.STARTING, *steps)
         if self._note is not None or self._writer.is_alive():
             self._report(note, ProfileState.FAILED, problem="an earlier profile is not done yet")
@@ -113,7 +117,8 @@ class Profiler:
 
     def _yield_to(self, owner: type, name: str) -> None:
         """Abandon the profile when the script starts its own profiler, as two cannot coexist."""
-        original, training = getattr(owner, name), threading.get_ident()
+        original = getattr(owner, name)
+        training = threading.get_ident()
 
         def yielding(*given: Any, **named: Any) -> Any:
             if threading.get_ident() == training:
@@ -124,7 +129,8 @@ class Profiler:
 
     def _stop(self, note: ProfileProgress) -> profiler.profile:
         self._report(note, ProfileState.STOPPING)
-        profile, self._profile = self._profile, None
+        profile = self._profile
+        self._profile = None
         assert profile is not None
         self._guards.close()
         self._step_range.close()
@@ -144,7 +150,8 @@ class Profiler:
     def _write(self, note: ProfileProgress, exported: IO[bytes]) -> None:
         folder = self._spec.error_file.parent.absolute() / f"profile-{note.first_step}-{note.id}"
         trace = folder / f"rank-{note.rank}.pt.trace.json.gz"
-        partial, lacks_kernels = trace.with_suffix(".partial"), self._has_gpu
+        partial = trace.with_suffix(".partial")
+        lacks_kernels = self._has_gpu
         try:
             with exported:
                 folder.mkdir(parents=True, exist_ok=True)
@@ -166,7 +173,8 @@ class Profiler:
         self._report(note, ProfileState.WRITTEN, problem=problem * lacks_kernels, **where)
 
     def _give_up(self, problem: str) -> None:
-        note, self._note = self._note, None
+        note = self._note
+        self._note = None
         if note is not None:
             if self._profile is not None:
                 with suppress(Exception):

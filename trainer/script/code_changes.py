@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from everstep.trainer.script.snapshot import Snapshot
 
-MOST_DIFF_LINES, LINE_CHARACTERS = 200, 200
+MOST_DIFF_LINES = 200
+LINE_CHARACTERS = 200
 
 
 class _Changes(msgspec.Struct, frozen=True):
@@ -50,13 +51,15 @@ def changed_paths(old: Snapshot, new: Snapshot) -> set[str]:
 
 def changed_imports(old: Snapshot, new: Snapshot) -> list[str]:
     """Return the names of the imported files that differ between two code snapshots."""
-    before, now = _imported(old), _imported(new)
+    before = _imported(old)
+    now = _imported(new)
     return [name for name in now | before if before.get(name) != now.get(name)]
 
 
 def unified_diff(old: Snapshot, new: Snapshot) -> str:
     """Return the first lines of a unified diff of the imported files of two code snapshots."""
-    before, now = _imported(old), _imported(new)
+    before = _imported(old)
+    now = _imported(new)
 
     def lines() -> Iterator[str]:
         for name in changed_imports(old, new):

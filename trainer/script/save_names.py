@@ -18,7 +18,8 @@ RECENT_MINUTES: Final = 15
 """How long before `pretrain` a script may have looked at the clock."""
 _DATES: Final = "Ymd ymd mdY mdy dmY dmy md dm Ybd bdY dbY bd db"
 """The orders of a date's fields, in the letters of `strftime`."""
-_MONTH, _DAY = "(0[1-9]|1[0-2])", r"(0[1-9]|[12]\d|3[01])"
+_MONTH = "(0[1-9]|1[0-2])"
+_DAY = r"(0[1-9]|[12]\d|3[01])"
 
 
 def is_renamed(first: str, now: str, again: str | None = None) -> bool:

@@ -130,7 +130,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""
         named = [(name, xxh3_64_hexdigest(self.files[at])) for name, at in self.imported.items()]
-        digests, rest = dict(named[:MOST_DIGESTS]), sorted(named[MOST_DIGESTS:])
+        digests = dict(named[:MOST_DIGESTS])
+        rest = sorted(named[MOST_DIGESTS:])
         if rest:
             together = xxh3_64_hexdigest(repr(rest).encode())
             digests[f"a file beyond the first {MOST_DIGESTS}"] = together
@@ -207,7 +208,8 @@ def is_guessed() -> bool:
 def current() -> Snapshot | None:
     """Return the code snapshot that this process holds or has inherited. Raises OSError."""
     if _Process.snapshot is None and (path := os.environ.get(ARCHIVE)):
-        _Process.snapshot, _Process.path = read_archive(path), path
+        _Process.snapshot = read_archive(path)
+        _Process.path = path
     return _Process.snapshot
 
 
@@ -246,7 +248,9 @@ def release() -> None:
     """Forget the code snapshot, so that the next job of this process reads the files on disk."""
     if _Process.descriptor is not None:
         os.close(_Process.descriptor)
-    _Process.snapshot, _Process.path, _Process.descriptor = None, "", None
+    _Process.snapshot = None
+    _Process.path = ""
+    _Process.descriptor = None
     _Process.held = None
     os.environ.pop(ARCHIVE, None)
 
@@ -300,7 +304,8 @@ def run_command(script: Script) -> None:
 
 def run_script(path: str) -> None:
     """Run a script as ``__main__``, as `runpy.run_path` does, but from the code snapshot."""
-    module, before = ModuleType("__main__"), sys.modules["__main__"]
+    module = ModuleType("__main__")
+    before = sys.modules["__main__"]
     module.__file__ = path
     sys.modules["__main__"] = module
     _show_in_tracebacks(path)
@@ -419,7 +424,8 @@ class _FolderAsItWas(FileFinder):
         self._snapshot = snapshot
 
     def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
-        snapshot, stem = self._snapshot, str(Path(self.path, fullname.rpartition(".")[2]))
+        snapshot = self._snapshot
+        stem = str(Path(self.path, fullname.rpartition(".")[2]))
         found = super().find_spec(fullname, target)
         if found and isinstance(found.loader, ExtensionFileLoader):
             return found

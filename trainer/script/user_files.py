@@ -44,7 +44,8 @@ def of_script(script: str, module: str | None = None) -> Snapshot:
 
     `module` is the script's name if it runs as with ``python -m``. Raises OSError or ModelRefused.
     """
-    path, home = absolute(script), str(Path.cwd() if module else Path(script).resolve().parent)
+    path = absolute(script)
+    home = str(Path.cwd() if module else Path(script).resolve().parent)
     try:
         start = Snapshot(path, home, {path: read_limited(Path(path), MOST_SCRIPT_BYTES)})
     except LimitExceeded as error:
@@ -104,7 +105,8 @@ class _Search:
         PathFinder.invalidate_caches()
         self._start = start
         self._roots = list(dict.fromkeys(map(absolute, search_path)))
-        self._files, self._folders = dict(start.files), set(start.folders)
+        self._files = dict(start.files)
+        self._folders = set(start.folders)
         self._stamps = dict(start.stamps)
         self._followed: set[tuple[str, tuple[str, ...]]] = set()
         self._specs: dict[tuple[str, tuple[str, ...]], ModuleSpec | None] = {}
@@ -115,7 +117,8 @@ class _Search:
     def extended(self, paths: Sequence[str], modules: Sequence[str]) -> Snapshot:
         """Add `paths`, `modules` and their imports to the user's code snapshot, and return it."""
         imported = dict(self._start.imported)
-        named, seen = set(imported.values()), set[str]()
+        named = set(imported.values())
+        seen = set[str]()
         waiting = deque([*paths, *(path for name in modules for path in self._resolve(name))])
         while waiting:
             if (path := waiting.popleft()) in seen or not self._read(path):

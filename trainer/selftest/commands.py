@@ -187,7 +187,8 @@ def run_everstep(
         # JSON is YAML.
         faults_file.write_text(json.dumps(faults))
         arguments += ["--faults", str(faults_file)]
-    log, steps_file = run_dir.with_suffix(".log"), run_dir / "steps.jsonl"
+    log = run_dir.with_suffix(".log")
+    steps_file = run_dir / "steps.jsonl"
     environment = {"PYTHONPATH": str(checkout / "src")} if checkout else None
     with command(arguments, log, environment) as process:
         try:

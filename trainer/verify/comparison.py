@@ -44,7 +44,9 @@ class Reference:
     """The two jobs under torchrun, with a method for each row of the table."""
 
     def __init__(self, schedule: Schedule, first: Run, second: Run) -> None:
-        self._schedule, self._first, self._second = schedule, first.first_ranks, second.first_ranks
+        self._schedule = schedule
+        self._first = first.first_ranks
+        self._second = second.first_ranks
         self._start = self._first[0].start
         self._metrics = _metrics(self._first)
         self._noise = self._errors(self._second)
@@ -61,7 +63,8 @@ class Reference:
 
     def no_failure(self, run: Run) -> Row:
         """Judge the steps before the kill."""
-        ranks, step = run.first_ranks, self._schedule.saved
+        ranks = run.first_ranks
+        step = self._schedule.saved
         if sum(step in rank.states for rank in ranks) < len(self._first):
             return Row(Trial.NO_FAILURE, Result.FAILED, run.problem or "A rank failed by itself.")
         return self._timed(self._same_layout(Trial.NO_FAILURE, ranks, step), ranks)
@@ -74,10 +77,8 @@ class Reference:
         if killed_at is None or len(ranks) < len(self._first):
             why = run.problem or "The job did not continue on all of its GPUs."
             return _with_own_check(Row(trial, Result.FAILED, why), run)
-        row, resumed = (
-            self._same_layout(trial, ranks, schedule.recovered),
-            min(ranks[0].updates),
-        )
+        row = self._same_layout(trial, ranks, schedule.recovered)
+        resumed = min(ranks[0].updates)
         # Both states come from the same job, so this holds with nondeterministic kernels too.
         if changed := next(_changed_tensors(run.first_ranks, ranks, resumed), None):
             row = Row(trial, Result.DIFFERS, "The state was not restored as it was.", changed)
@@ -99,7 +100,8 @@ class Reference:
     def in_place(self, run: Run) -> Row:
         """Judge the steps after a kill that the other ranks were to survive in their processes."""
         row = self.kill(run := run.before_lost_gpu(), Trial.IN_PLACE)
-        kept, failed = run.entries(RanksKeptEntry), run.entries(InPlaceFailedEntry)
+        kept = run.entries(RanksKeptEntry)
+        failed = run.entries(InPlaceFailedEntry)
         if not row.result.is_safe:
             row.details = f"Set megatron.recovery=restart. {row.details}".strip()
         elif kept and kept[0].kept_ranks:
@@ -112,14 +114,16 @@ class Reference:
 
     def lost_gpu(self, trial: Trial, run: Run) -> Row:
         """Judge the steps on fewer replicas or at reduced TP."""
-        schedule, ranks = self._schedule, run.ranks_in(self._schedule.last)
+        schedule = self._schedule
+        ranks = run.ranks_in(self._schedule.last)
         if why := _why_not_tried(trial, run):
             return _with_own_check(skipped(trial, why), run)
         faults = run.entries(FaultInjectedEntry)
         if run.problem or not faults or not 0 < len(ranks) < len(self._first):
             why = run.problem or "The job did not lose its GPU."
             return _with_own_check(Row(trial, Result.FAILED, why), run)
-        row, resumed = self._by_metrics(trial, ranks), min(ranks[0].updates)
+        row = self._by_metrics(trial, ranks)
+        resumed = min(ranks[0].updates)
         is_blind = any(it.outcome == Outcome.NOT_VERIFIED for it in _checks(trial, run)[-1:])
         is_random = self._start.has_dropout or (is_blind and row.result is Result.DIFFERS)
         if is_random and max(self._errors(ranks).values(), default=0.0) < MOST_RANDOM_ERROR:
@@ -146,7 +150,8 @@ class Reference:
             return row
         for first, second, ours in zip(self._first, self._second, ranks, strict=True):
             # A state dict may also hold times or paths, which never repeat.
-            again, digests = second.states[step].digests, first.states[step].digests
+            again = second.states[step].digests
+            digests = first.states[step].digests
             stable = {name: it for name, it in digests.items() if again.get(name) == it}
             for name in _changed(stable, ours.states[step].digests, ours.rank):
                 return Row(trial, Result.DIFFERS, _described(self._errors(ranks, step)), name)

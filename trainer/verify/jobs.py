@@ -38,7 +38,9 @@ class Node:
     """
 
     def __init__(self, folder: Path, number: int, nodes: int) -> None:
-        self.folder, self.number, self._nodes = folder.resolve(), number, nodes
+        self.folder = folder.resolve()
+        self.number = number
+        self._nodes = nodes
         if (self.folder / "nodes" / f"start-{number}").exists():
             raise ValueError(f"{folder} holds an earlier verification. Give a new --run-dir.")
         # No node writes any of these files until all have met.
@@ -111,7 +113,8 @@ class Node:
             self._end_if_unprobed(orders, probed)
             if (now := time.monotonic()) - shown < _PROGRESS_SECONDS:
                 continue
-            shown, where = now, "starting"
+            shown = now
+            where = "starting"
             if processes := records.read(orders.folder, [0]):
                 done = max(processes[-1].updates, default=-1) + 1
                 where = f"{done} of {orders.schedule.steps} steps"
@@ -145,7 +148,8 @@ class Node:
 
     def _meet(self, name: str) -> None:
         """Wait until all nodes have come this far."""
-        folder, began = self.folder / "nodes", time.monotonic()
+        folder = self.folder / "nodes"
+        began = time.monotonic()
         (folder / f"{name}-{self.number}").touch()
         shown = began
         while True:

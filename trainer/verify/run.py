@@ -59,7 +59,8 @@ class Run:
             "load": new.updates[min(new.updates)].at,
             "redo": new.updates[max(step, min(new.updates))].at - digesting,
         }
-        seconds, reached = {}, failed_at
+        seconds = {}
+        reached = failed_at
         for phase, end in ends.items():
             seconds[phase], reached = max(0.0, end - reached), max(reached, end)
         return seconds

@@ -26,7 +26,8 @@ def render(report: Report) -> Group:
     """Return the table, the level of protection and the verdict."""
     compared = Column("compared with torchrun", overflow="fold")
     figures = (Column(title, no_wrap=True) for title in ("step", "memory", "recovery"))
-    table, stock = Table("run", compared, *figures, show_lines=True), report.rows[0]
+    table = Table("run", compared, *figures, show_lines=True)
+    stock = report.rows[0]
     for row in report.rows:
         step = memory = ""
         if row.step_seconds:

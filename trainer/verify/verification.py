@@ -56,7 +56,8 @@ def verify(command: Command, schedule: Schedule, folder: Path) -> Report:
     run = jobs.with_kill(dropped if why_restart else None, in_place=False)
     calm = reference.no_failure(run)
     kill = skipped(Trial.KILL, _FAILED) if calm.result is Result.FAILED else reference.kill(run)
-    rows, obstacles = [reference.torchrun(), calm, kill], _after(run, obstacles)
+    rows = [reference.torchrun(), calm, kill]
+    obstacles = _after(run, obstacles)
     if why_restart := why_restart or _why_stop(rows) or obstacles.snapshots:
         rows.append(skipped(Trial.IN_PLACE, why_restart))
     else:
@@ -76,7 +77,8 @@ def verify(command: Command, schedule: Schedule, folder: Path) -> Report:
         rows.append(reference.lost_gpu(Trial.REDUCED_TP, run))
         obstacles = _after(run, obstacles)
 
-    is_safe, costs = all(row.result.is_safe for row in rows), _costs(second, rows[0], calm, kill)
+    is_safe = all(row.result.is_safe for row in rows)
+    costs = _costs(second, rows[0], calm, kill)
     return Report(is_safe, obstacles.protection, rows, costs, str(folder))
 
 
@@ -103,7 +105,8 @@ def _costs(under_torchrun: Run, stock: Row, calm: Row, kill: Row) -> dict[str, f
     """Return the measured costs, by their names in ``everstep simulate``."""
     if not (stock.step_seconds and calm.step_seconds and kill.recovery_seconds):
         return {}
-    step, phases = stock.step_seconds, kill.recovery_seconds
+    step = stock.step_seconds
+    phases = kill.recovery_seconds
     start = under_torchrun.processes[0].updates[0].at - under_torchrun.launched_at
     # The simulator adds the repeated steps itself.
     return {
@@ -119,7 +122,9 @@ class _Jobs:
     """Starts the user's command in its various forms, each in a directory inside `folder`."""
 
     def __init__(self, command: Command, schedule: Schedule, folder: Path) -> None:
-        self._command, self._schedule, place = command, schedule, command.allocation
+        self._command = command
+        self._schedule = schedule
+        place = command.allocation
         self._first: int | None = None
         self._settings: list[str] = []
         if any(map(folder.resolve().is_relative_to, command.protected)):

@@ -18,7 +18,8 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.trainer.views.svg import rect, text
 
 WIDTH = 960.0
-LEFT, RIGHT = 64.0, 16.0
+LEFT = 64.0
+RIGHT = 16.0
 MOST_POINTS = 2000
 MOST_SLOTS = 200
 ROW = 14.0
@@ -117,16 +118,20 @@ def _step_chart(
     from_zero: bool = False,
     bands: Sequence[Band] = (),
 ) -> str:
-    height, top, bottom = 300.0, 16.0, 36.0
+    height = 300.0
+    top = 16.0
+    bottom = 36.0
     near = frozenset(step + near for step in failures[-MOST_POINTS:] for near in (-1, 0, 1))
     own = values.thinned(near)
     beneath = other.thinned(near) if other is not None else []
     finite = [point.value for point in (*own, *beneath) if math.isfinite(point.value)]
     if not finite:
         return ""
-    low, high = 0.0 if from_zero else min(finite), max(finite)
+    low = 0.0 if from_zero else min(finite)
+    high = max(finite)
     margin = 0.05 * (high - low) or 0.5
-    low, high = low if from_zero else low - margin, high + margin
+    low = low if from_zero else low - margin
+    high = high + margin
     # A run may begin from a checkpoint of a late iteration.
     first = min(point.step for point in (*own[:1], *beneath[:1]))
     last = max(first + 1, *(point.step for point in (*own[-1:], *beneath[-1:])))

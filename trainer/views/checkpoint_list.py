@@ -108,7 +108,8 @@ def missing_here(location: str, checkpoint: CheckpointId) -> str | None:
 
 
 def _elsewhere(manifest: Manifest) -> str | None:
-    total, here = len(manifest.shard_names()), len(manifest.present_shards)
+    total = len(manifest.shard_names())
+    here = len(manifest.present_shards)
     return f"{total - here} of {total} shards are on other nodes" if here < total else None
 
 

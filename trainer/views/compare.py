@@ -117,8 +117,10 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     """
     if not tolerance >= 0:
         raise ValueError(f"The tolerance is {tolerance}, but it must be a number of at least 0.")
-    steps_a, steps_b = _read_steps(a / "steps.jsonl"), _read_steps(b / "steps.jsonl")
-    config_a, config_b = read_config(a), read_config(b)
+    steps_a = _read_steps(a / "steps.jsonl")
+    steps_b = _read_steps(b / "steps.jsonl")
+    config_a = read_config(a)
+    config_b = read_config(b)
     common = sorted(steps_a.keys() & steps_b.keys())
     begins, later = max((min(steps_a), config_a), (min(steps_b), config_b), key=itemgetter(0))
     starts_from_checkpoint = later.get("script", {}).get("loop") == "megatron" and begins in common
@@ -128,7 +130,8 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
     same_samples = {step: x.sample_digest == y.sample_digest for step, (x, y) in pairs.items()}
     same_batch: dict[int, bool] = {}
     if any(line.first_sample is not None for line in (*steps_a.values(), *steps_b.values())):
-        spans_a, spans_b = _spans(a, steps_a, config_a), _spans(b, steps_b, config_b)
+        spans_a = _spans(a, steps_a, config_a)
+        spans_b = _spans(b, steps_b, config_b)
         same_batch = {step: spans_a[step] == spans_b[step] for step in common}
         pairs = {x: (steps_a[x], steps_b[y]) for x, y in _by_samples(spans_a, spans_b)}
         same_samples = {
@@ -169,7 +172,8 @@ def compare_runs(a: Path, b: Path, tolerance: float) -> Comparison:
 
 def _spans(run: Path, steps: Mapping[int, _Step], config: Any) -> dict[int, range]:
     """Return the range of sample indices that each step consumed."""
-    spans, end = {}, 0
+    spans = {}
+    end = 0
     for step, line in sorted(steps.items()):
         if line.samples is None and not config:
             raise DamagedFile(f"{run} has no config.yaml, which is needed for the batch size.")
@@ -189,7 +193,8 @@ def _by_samples(
 ) -> Iterator[tuple[int, int]]:
     """Pair each step of `ours` with the step of `theirs` that contains its middle sample, if
     any."""
-    steps, starts = list(theirs), [span.start for span in theirs.values()]
+    steps = list(theirs)
+    starts = [span.start for span in theirs.values()]
     for step, span in ours.items():
         middle = span[len(span) // 2]
         if middle in theirs[other := steps[bisect_right(starts, middle) - 1]]:

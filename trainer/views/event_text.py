@@ -206,7 +206,8 @@ class Narrator:
         lines = [f"Incident: {incident}" for incident in self.history.add(entry)]
         own = self._of_sign(entry) if isinstance(entry, Sign) else describe(entry, self._loop)
         if isinstance(entry, PlanEntry):
-            self._plan, self._hang = entry, ""
+            self._plan = entry
+            self._hang = ""
         elif isinstance(entry, RunningEntry) and (note := self._note_on_losses()):
             own = f"{own} {note}"
         return "\n".join(filter(None, (own, *lines))) or None
@@ -216,7 +217,8 @@ class Narrator:
         plan = self._plan
         if self._loop != "megatron" or plan is None or not (plan.redone or plan.lost_steps):
             return None
-        is_new, self._explained_step = plan.resume_step != self._explained_step, plan.resume_step
+        is_new = plan.resume_step != self._explained_step
+        self._explained_step = plan.resume_step
         return AVERAGED_LOSS.format(first=plan.resume_step + 1) if is_new else None
 
     def _of_sign(self, sign: Sign) -> str | None:
@@ -235,7 +237,8 @@ class Narrator:
             case AttemptFailedEntry() if self._loop != RESTARTS or sign.kind != ErrorKind.HANG:
                 return None  # Another entry has told of its error.
         # A lost node has an entry for each of its GPUs.
-        is_new, self._headline = headline != self._headline, headline
+        is_new = headline != self._headline
+        self._headline = headline
         return headline if is_new else None
 
 

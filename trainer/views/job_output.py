@@ -37,7 +37,8 @@ def shown_job(
     from everstep.trainer.views.event_text import RESTARTS
     from everstep.trainer.views.live import view
 
-    output, loop = console(), RESTARTS if config.megatron.why_no_hooks else config.script.loop
+    output = console()
+    loop = RESTARTS if config.megatron.why_no_hooks else config.script.loop
 
     def write(text: str) -> None:
         output.out(text.removesuffix("\n"), highlight=False)

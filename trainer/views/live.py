@@ -105,7 +105,8 @@ def view(
     console: Console, title: str, parallel: ParallelConfig, steps: int, loop: str = "everstep"
 ) -> Iterator[Listener]:
     """Show the job's progress during the `with` block, and yield a listener for journal entries."""
-    lines, narrator = _Lines(console, title, steps, loop), Narrator(loop)
+    lines = _Lines(console, title, steps, loop)
+    narrator = Narrator(loop)
 
     def log(entry: JournalEntry | StepLine) -> None:
         if isinstance(entry, JournalEntry):
@@ -185,7 +186,8 @@ class _Panel:
     ) -> None:
         self._loop = loop
         self._snapshot_copies: int | None = None
-        self._snapshot_interval, self._interval_cause = 1.0, ""
+        self._snapshot_interval = 1.0
+        self._interval_cause = ""
         self._why_no_snapshots: str | None = None
         self._guests: Sequence[PlannedGuest] = ()
         self._title = title
@@ -237,12 +239,14 @@ class _Panel:
             case PlanEntry():
                 slots = {**self._slots, **entry.slots}
                 self._slots = {place: member for place, member in slots.items() if member}
-                self._generation, self._trained = entry.generation, None
+                self._generation = entry.generation
+                self._trained = None
                 active = {int(place.split()[1]) for place in self._slots}
                 ranked = sorted(range(self._parallel.most_replicas), key=lambda n: n not in active)
                 self._replicas = sorted(ranked[: entry.full_replicas or None])
                 self._decision = f"{entry.action}: {entry.reason}"
-                self._snapshot_copies, self._snapshot_interval = entry.snapshot_copies or None, 1.0
+                self._snapshot_copies = entry.snapshot_copies or None
+                self._snapshot_interval = 1.0
                 self._guests = entry.guests or ()
             case TrainedNotice() if entry.generation == self._generation:
                 self._trained = entry
@@ -265,10 +269,12 @@ class _Panel:
             case LauncherNotice():
                 self._decision = entry.says
             case FinishEntry():
-                self._decision, self._trained = entry.outcome, None
+                self._decision = entry.outcome
+                self._trained = None
 
     def _count_ready(self) -> None:
-        ready, workers = sum(self._ready.values()), counted(self._workers, "worker")
+        ready = sum(self._ready.values())
+        workers = counted(self._workers, "worker")
         self._decision = f"{ready} of {workers} ready (importing torch takes a few seconds)"
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -318,7 +324,8 @@ class _Panel:
 
         A large job shows only the rows that lack a GPU.
         """
-        parallel, slots = self._parallel, self._slots
+        parallel = self._parallel
+        slots = self._slots
         rows = {
             place: [str(Coordinate(*place, slot)) in slots for slot in range(parallel.tensor)]
             for place in product(self._replicas, range(parallel.pipeline))

@@ -28,11 +28,13 @@ def axis_name(axis: Axis) -> str:
 
 def amount(count: int) -> str:
     """Format a number of bytes with three digits, in powers of 1000: 1.58 MB."""
-    value, unit = float(count), UNITS[0]
+    value = float(count)
+    unit = UNITS[0]
     for larger in UNITS[1:]:
         if value < 999.5:
             break
-        value, unit = value / 1000, larger
+        value = value / 1000
+        unit = larger
     return f"{count} B" if unit == UNITS[0] else f"{value:#.3g}".rstrip(".") + f" {unit}"
 
 
@@ -124,7 +126,8 @@ def alike_title(alike: ReplicasAlike, batch: int) -> str:
     name = f"{who} {numbers(alike.replicas)}"
     if not alike.active:
         return f"{name}: dropped"
-    fewest, most = min(alike.samples), max(alike.samples)
+    fewest = min(alike.samples)
+    most = max(alike.samples)
     share = f"{most}" if fewest == most else f"{fewest} to {most}"
     each = " each" if len(alike.replicas) > 1 else ""
     return f"{name}: TP{len(alike.active)}, {share} of {batch} samples{each}"

@@ -54,7 +54,9 @@ def forecast_losses(
     `failed` lists the GPUs that fail. If it is empty, `lose` random GPUs fail in each of `seeds`
     trials. If `lose` is also None, the report covers the loss of a single GPU and of a single node.
     """
-    shape, devices, saves = job_shape(config), cluster_devices(config), config.checkpoint.is_on
+    shape = job_shape(config)
+    devices = cluster_devices(config)
+    saves = config.checkpoint.is_on
     if config.megatron.why_no_hooks:
         lines = str(obstacles_of(config).protection), restart_after_a_loss(config)
         return Group(*map(Text, lines)), len(failed) <= len(devices) - shape.workers
@@ -71,7 +73,8 @@ def forecast_losses(
         losses = {f"if {gpu} is lost": [[it]] for gpu, it in single_losses(shape, devices).items()}
         if config.cluster.nodes > 1:
             losses["if a node is lost"] = [[device for device in devices if device.node == 0]]
-    rows, waits = list[Row](), False
+    rows = list[Row]()
+    waits = False
     for name, draws in losses.items():
         results = _results(shape, devices, draws)
         waits |= any(isinstance(result, NoPlan) for result in results)

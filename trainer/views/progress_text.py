@@ -108,7 +108,8 @@ def size_of(replicas: int, wanted: int | None, reason: str | None) -> str:
 
 def size_reached(entry: ScaledEntry) -> str:
     """Return the log line for a job that has started to train with a new number of replicas."""
-    text, free = f"The job trains with {counted(entry.replicas, 'replica')}", entry.free
+    text = f"The job trains with {counted(entry.replicas, 'replica')}"
+    free = entry.free
     if entry.wanted > entry.replicas:
         return f"{text}, and waits for nodes to reach {entry.wanted}."
     if len(free) > 1:

@@ -199,7 +199,9 @@ def report(run_dir: Path, other: Path | None = None) -> str:
     stats = run.stats
     status = status_now(stats, run_dir)
     plans = [entry for entry in run.told if isinstance(entry, PlanEntry)]
-    incidents, loop, noun = stats.history.incidents, status.loop, step_noun(status.loop)
+    incidents = stats.history.incidents
+    loop = status.loop
+    noun = step_noun(status.loop)
     failed_in = [step_number(it.step, loop) for it in incidents if it.step is not None]
     compared = (
         "" if other is None else f'<p class="dim">The gray curve is {escape(str(other))}.</p>'
@@ -252,7 +254,8 @@ def _redacted(html: str, secrets: set[str]) -> str:
 
 
 def _read(run_dir: Path) -> _Run:
-    run, reader = _Run(), open_run(run_dir)
+    run = _Run()
+    reader = open_run(run_dir)
     run.secrets |= secrets_of_config(read_config(run_dir))
     for batch in reader.batches():
         # The report has no statistics of the last hour, so none are kept.
@@ -358,7 +361,8 @@ def _anomalies(entries: Sequence[AnomalyEntry | RollbackEntry], loop: str) -> st
     rows = []
     for entry in entries:
         if isinstance(entry, AnomalyEntry):
-            event, response = f"{entry.kind} ({entry.diagnosis})", entry.action
+            event = f"{entry.kind} ({entry.diagnosis})"
+            response = entry.action
         else:
             event = "skip" if entry.only_skips else f"rollback {rollback_of(entry, loop)}"
             skipped = batch_names(((it.start, it.stop - 1) for it in entry.skipped), loop)
@@ -491,7 +495,9 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
     """
     try:
         config = load(run_dir / "config.yaml", ())
-        shape, devices, element = job_shape(config), cluster_devices(config), element_bytes(config)
+        shape = job_shape(config)
+        devices = cluster_devices(config)
+        element = element_bytes(config)
     except (ConfigError, ModelRefused):
         # The run's script or model provider may be gone, or on another machine.
         return ""

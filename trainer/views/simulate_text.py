@@ -85,7 +85,8 @@ def _headline(found: Answer) -> Table:
 
 
 def _breakdown(found: Answer) -> Table:
-    table, own = _table("% of wall time", found.policies), found.policies.values()
+    table = _table("% of wall time", found.policies)
+    own = found.policies.values()
     table.add_row("job's goodput", *(f"{100 * result.goodput:.2f}" for result in own), style="bold")
     for cause, words in LOSSES.items():
         table.add_row(words, *(f"{100 * result.lost[cause]:.2f}" for result in own))
@@ -131,7 +132,9 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
 
     `given` maps each cost that overrides a default, such as the restart time, to its source.
     """
-    shape, source, share = scenario.on_megatron, scenario.failures, scenario.single_gpu_share
+    shape = scenario.on_megatron
+    source = scenario.failures
+    share = scenario.single_gpu_share
     drawn = "independent"
     if isinstance(source, Trace):
         drawn = "replayed" if source.replayed else "resampled, with bursts of the trace's size"
@@ -146,7 +149,8 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
     if scenario.trains_during_repairs:
         repairs = "The other GPUs of a node remain usable until its failed GPU is back."
     virtual = f", with {shape.chunks} virtual stages" * (shape.chunks > 1)
-    memory, limit = rules_of(shape).memory, shape.rules.device_memory_bytes
+    memory = rules_of(shape).memory
+    limit = shape.rules.device_memory_bytes
     fits = f"The state may take {limit / 1e9:g} GB of a GPU. Activations are not counted."
     if memory:
         fits = f"State and activations must fit into {memory.total / 2**30:g} GiB (--gpu-memory)."

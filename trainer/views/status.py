@@ -61,7 +61,8 @@ class StatusReader:
     def __init__(self, run_dir: Path) -> None:
         if not why_not_started(run_dir):
             open_run(run_dir)
-        self._run_dir, self.stats = run_dir, CachedStats(run_dir)
+        self._run_dir = run_dir
+        self.stats = CachedStats(run_dir)
 
     def read(self) -> JobStatus:
         """Read the new lines of the run's files and return the current status.
@@ -154,7 +155,8 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
 
     A terminal gets a table. Any other output gets one line per change.
     """
-    output, shown = console(), ""
+    output = console()
+    shown = ""
     with Live(console=output, auto_refresh=False) as live:
         while True:
             step, progress = newest_step(status)

@@ -109,13 +109,15 @@ def _trouble_rows(status: JobStatus, now: float) -> Rows:
 
 def newest_step(status: JobStatus) -> tuple[int, Progress | None]:
     """Return the newest step, committed or not, and the progress up to it."""
-    trained, progress = status.trained, status.progress
+    trained = status.trained
+    progress = status.progress
     return trained.step if trained else status.step, progress.up_to(trained) if progress else None
 
 
 def _progress_rows(status: JobStatus, now: float) -> Rows:
     if status.last_commit_at is not None:
-        loop, noun = status.loop, step_noun(status.loop)
+        loop = status.loop
+        noun = step_noun(status.loop)
         ago = duration(max(0.0, now - status.last_commit_at))
         step, progress = newest_step(status)
         stats = {noun: str(step_number(step, loop))} | progress_rows(progress, loop)
@@ -195,7 +197,8 @@ def _slot_rows(status: JobStatus) -> Rows:
 def _snapshot_rows(status: JobStatus) -> Rows:
     if status.loop != "megatron" or not (status.sees_steps and status.degrees):
         return
-    copies, interval = status.snapshot_copies, status.snapshot_interval
+    copies = status.snapshot_copies
+    interval = status.snapshot_interval
     cause = status.snapshot_interval_cause
     yield "snapshots", snapshots_of(copies, interval, status.why_no_snapshots, cause)
     if copies and status.watch_until is not None:

@@ -55,7 +55,8 @@ class Adapters:
         bridge_export.write_adapters(self.folder, kind, str(model_location(base)), out)
 
     def _check_dora(self) -> None:
-        model, targets = self.config.get("model") or {}, self.config["peft"].get("target_modules")
+        model = self.config.get("model") or {}
+        targets = self.config["peft"].get("target_modules")
         tensor = model.get("transformer", model).get("tensor_model_parallel_size", 1)
         # A pattern may match any layer.
         cut = [name for name in targets or ROW_PARALLEL if name.endswith((*ROW_PARALLEL, "*"))]
@@ -69,7 +70,8 @@ class Adapters:
 
 def hf_source(config: dict[str, Any]) -> str | None:
     """Return the Hugging Face model that a Bridge run names in its ConfigContainer, if any."""
-    model, checkpoint = config.get("model") or {}, config.get("checkpoint") or {}
+    model = config.get("model") or {}
+    checkpoint = config.get("checkpoint") or {}
     pretrained = checkpoint.get("pretrained_checkpoint")
     if pretrained and Path(pretrained, "config.json").exists():
         return str(pretrained)

@@ -38,7 +38,8 @@ class Converter:
         self.mappings = Mappings(
             json.loads(model.hf_config or "") | {"vocab_size": model.vocab_size}
         )
-        self._vocabulary, self._names = model.vocab_size, {spec.name for spec in specs}
+        self._vocabulary = model.vocab_size
+        self._names = {spec.name for spec in specs}
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> list[Cut]:
         """Split an unsharded tensor into megatron-core parameters, named as in Megatron Bridge."""
@@ -70,7 +71,9 @@ class Bridged(WeightSource):
         self._converter = Converter(model, specs)
         untied = {"untie_embeddings_and_output_weights": any(s.name == OUTPUT for s in specs)}
         self._files = HuggingFace(name, model.model_copy(update=untied))
-        self.version, self.unread, self.shapes = self._files.version, self._files.unread, {}
+        self.version = self._files.version
+        self.unread = self._files.unread
+        self.shapes = {}
         # Meta tensors show which weights exist, and their shapes after conversion.
         empty = _Stored(self._files, "meta")
         for spec in specs:
@@ -101,7 +104,9 @@ class _Stored(Mapping[str, Tensor]):
     """A lazy mapping of the tensors in `files`. `asked` has the names that were requested."""
 
     def __init__(self, files: HuggingFace, device: str) -> None:
-        self._files, self._device, self.asked = files, device, set[str]()
+        self._files = files
+        self._device = device
+        self.asked = set[str]()
 
     def __getitem__(self, name: str) -> Tensor:
         values = torch.empty(self._files.shapes[name], device=self._device)

@@ -81,7 +81,10 @@ def export(
             write_bridges_checkpoint(Path(place.folder), base, folder)
         print(f"Wrote {out} with Megatron Bridge.")
         return
-    source, specs, config, named = weights.source, weights.specs, weights.config, weights.hf
+    source = weights.source
+    specs = weights.specs
+    config = weights.config
+    named = weights.hf
     tokens = (
         tokens_of(config, weights.arguments, named["vocab_size"], tokenizer) if to == "hf" else None
     )
@@ -136,7 +139,8 @@ def sample(
     if not prompts:
         raise ModelRefused("There is no prompt. Give one as an argument, or use --prompts FILE.")
     weights = open_weights(_whole_model(where, step))
-    config, source = weights.config, weights.source
+    config = weights.config
+    source = weights.source
     # Only the ids of the prompts have to fit the model.
     trained = tokens_of(config, weights.arguments, sys.maxsize, name)
     if trained.tokenizer is None and config.data.kind != "mock":
@@ -167,7 +171,8 @@ def _export_pretrained(name: str, out: Path, dtype: str | None, tokenizer: str |
     _check_new(out)
     check_fits_flags(out)
     weights = open_pretrained(name, dtype)
-    config, dtype = weights.config, weights.config.train.dtype
+    config = weights.config
+    dtype = weights.config.train.dtype
     tokens = tokens_of(config, weights.arguments, config.model.vocab_size, tokenizer)
     precision = getattr(torch, dtype)
     with _writing(out, weights.specs, precision.itemsize) as (folder, advanced):

@@ -149,12 +149,14 @@ def newest_checkpoint(where: str) -> str:
 
     Raises ModelRefused.
     """
-    location, ignored = where.rstrip("/"), tuple[str, ...]()
+    location = where.rstrip("/")
+    ignored = tuple[str, ...]()
     if "://" not in where:
         location = str(Path(where).expanduser().absolute())
     if (file := Path(location, CONFIG)).exists():
         settings = load(file).checkpoint.under(file.parent)
-        location, ignored = settings.location, settings.ignore
+        location = settings.location
+        ignored = settings.ignore
     return _of_step(location, ignored, None)
 
 

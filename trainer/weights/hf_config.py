@@ -96,7 +96,8 @@ def hf_config(
     that training does not depend on, such as a longer max_position_embeddings. Raises ModelRefused
     if no family matches.
     """
-    ours, before = _resolved(fields), text_model(source or {})
+    ours = _resolved(fields)
+    before = text_model(source or {})
     own = FAMILIES.get(named := str(before.get("model_type")))
     first = (own.same_as or named) if own else "llama"
     unlike: dict[str, list[str]] = {}
@@ -128,7 +129,8 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
         ours["normalization"] = "RMSNorm"
     # q_lora_rank is the only field for which None does not mean the default.
     ours |= {n: v for n, v in _DEFAULTS.items() if ours[n] is None and n != "q_lora_rank"}
-    heads, layers = ours["num_attention_heads"], range(1, ours["num_layers"] + 1)
+    heads = ours["num_attention_heads"]
+    layers = range(1, ours["num_layers"] + 1)
 
     def fill(name: str, value: Any) -> None:
         ours[name] = ours[name] or value
@@ -177,7 +179,8 @@ def _resolved(fields: Mapping[str, Any]) -> Ours:
 
 def _idle(ours: Ours) -> Iterator[str]:
     """Return regular expressions for the megatron-core fields that have no effect on this model."""
-    positions, is_latent = ours["position_embedding_type"], ours["multi_latent_attention"]
+    positions = ours["position_embedding_type"]
+    is_latent = ours["multi_latent_attention"]
     has_experts = ours["num_moe_experts"]
     idle = {
         "moe_.*": not has_experts,
@@ -207,7 +210,8 @@ def _differences(ours: Ours, theirs: Ours, named: Mapping[str, Any]) -> Iterator
     """
     idle = re.compile("|".join(_idle(ours)))
     for name in {**_DEFAULTS, **named}:
-        has, wanted = ours.get(name), theirs[name]
+        has = ours.get(name)
+        wanted = theirs[name]
         if isinstance(has, float) and isinstance(wanted, float):
             is_same = math.isclose(has, wanted)
         else:
@@ -226,7 +230,8 @@ def _plain(value: Any) -> Any:
 
 def _written(kind: str, ours: Ours, length: int, before: Theirs) -> Theirs:
     """Return the config.json with the model_type `kind` that best describes the trained model."""
-    family, rope = FAMILIES[kind], _rope(ours)
+    family = FAMILIES[kind]
+    rope = _rope(ours)
     names = {name: theirs for theirs, name in ACTIVATIONS.items()}
     positions = before.get("max_position_embeddings")
     if not isinstance(positions, int):

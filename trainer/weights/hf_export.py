@@ -79,7 +79,8 @@ def _shards(specs: Sequence[TensorSpec], dtype: torch.dtype) -> list[list[Tensor
 
     The blocks of a fused parameter stay in one file, because they may form one Hugging Face tensor.
     """
-    shards, free = list[list[TensorSpec]](), 0
+    shards = list[list[TensorSpec]]()
+    free = 0
     for _, together in groupby(specs, lambda spec: spec.parameter):
         blocks = list(together)
         if (size := sum(prod(block.shape) for block in blocks) * dtype.itemsize) > free:

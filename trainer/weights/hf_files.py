@@ -73,8 +73,11 @@ class HfFiles:
     """
 
     def __init__(self, name: str, layers: int | None) -> None:
-        self._name, self._layers, self.unread = name, layers, dict[str, str]()
-        self.version, self.config = _config_file(name).parent.name, read_config(name)
+        self._name = name
+        self._layers = layers
+        self.unread = dict[str, str]()
+        self.version = _config_file(name).parent.name
+        self.config = read_config(name)
         text = text_model(self.config)
         # DeepSeek and GLM store multi-token prediction as layers after the last one.
         predicts = text.get("num_nextn_predict_layers") or text.get("num_mtp_layers")
@@ -93,7 +96,8 @@ class HfFiles:
         A tensor of a vision encoder, for example, is not needed.
         """
         name = text_tensor(self.config, key)
-        layer, first = layer_of(name or ""), self._first_multi_token
+        layer = layer_of(name or "")
+        first = self._first_multi_token
         if name is None:
             self.unread[key] = MULTI_TOKEN if "mtp" in key else "vision or audio encoders"
         elif layer is not None and isinstance(first, int) and layer >= first:

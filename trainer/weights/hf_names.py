@@ -79,7 +79,8 @@ def hf_cuts(
     On import, `stored` has the shapes in the checkpoint, where experts may have any of three
     layouts.
     """
-    entry, is_vocabulary = FAMILIES[family], name in (EMBEDDING, OUTPUT)
+    entry = FAMILIES[family]
+    is_vocabulary = name in (EMBEDDING, OUTPUT)
     router = {} if entry.stacks_experts else {"router": "gate"}
     for ours, theirs in (*entry.tensor_names.items(), *(_NAMES | router).items()):
         name = re.sub(ours, theirs, name)

@@ -139,7 +139,8 @@ class HfTokenizer:
     def _framed(self) -> dict[str, Any]:
         """Return tokenizer.json with the BOS token that the model's own tokenizer class would
         add."""
-        own, bos = self.content.get("post_processor") or {}, self.id_of("bos_token")
+        own = self.content.get("post_processor") or {}
+        bos = self.id_of("bos_token")
         is_bare = own.get("type", "ByteLevel") == "ByteLevel"
         if bos is None or not is_bare or not self.settings.get("add_bos_token"):
             return self.content
@@ -160,7 +161,8 @@ def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
     for it.
     """
     opened = open_tokenizer(name := tokenizer_name(name))
-    end, digest = opened.end_of_document, opened.vocabulary_digest()
+    end = opened.end_of_document
+    digest = opened.vocabulary_digest()
     if isinstance(opened, Ranks):
         content = tokenizer_json.of_ranks(opened.ranks, opened.words, opened.named)
         return HfTokenizer(name, content, content["model"]["vocab"], end, digest)

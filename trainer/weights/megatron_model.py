@@ -43,7 +43,8 @@ _ACTIVATIONS: Final = {
 
 def saved_settings(folder: Path) -> dict[str, Any]:
     """Read the model settings of a Megatron checkpoint. Raises ModelRefused or OSError."""
-    settings, of_run = _of_arguments(folder), _of_run_config(folder / "run_config.yaml")
+    settings = _of_arguments(folder)
+    of_run = _of_run_config(folder / "run_config.yaml")
     factor = settings.get("rope_scaling_factor", DEFAULT_ROPE_FACTOR)
     if not of_run and settings.get("rope_scaling") and factor != DEFAULT_ROPE_FACTOR:
         settings["rope_scaling_factor"] = DEFAULT_ROPE_FACTOR

@@ -33,7 +33,8 @@ def continued(
     model: nn.Module, config: RunConfig, prompt: Sequence[int], temperature: float, seed: int
 ) -> Iterator[int]:
     """Yield generated tokens after `prompt` without end. A `temperature` of 0 decodes greedily."""
-    tokens, random = list(prompt), torch.Generator().manual_seed(seed)
+    tokens = list(prompt)
+    random = torch.Generator().manual_seed(seed)
     while True:
         seen = torch.tensor([tokens[-config.train.seq_length :]])
         scores = model(seen, None, None)[0, -1, : config.model.vocab_size]

@@ -99,7 +99,8 @@ class Saved(WeightSource):
     """The weights in an everstep checkpoint. `dtype` is the dtype in which they are stored."""
 
     def __init__(self, folder: str) -> None:
-        self._folder, manifest = folder, read_manifest(folder)
+        self._folder = folder
+        manifest = read_manifest(folder)
         self._checkpoint = Checkpoint(folder.rpartition("/")[0], manifest)
         self.version = manifest.id.folder
         self.token_ids = manifest.settings.get(UNPADDED)
@@ -135,10 +136,14 @@ class HuggingFace(WeightSource):
         from safetensors import SafetensorError, safe_open
 
         files = hf_files.HfFiles(name, model.num_layers)
-        self._model, self.version, self.config = model, files.version, files.config
+        self._model = model
+        self.version = files.version
+        self.config = files.config
         self._family = str(text_model(self.config).get("model_type"))
         _check_family(name, self._family, model)
-        self.shapes, self._places, self.unread = {}, dict[str, tuple[Path, str]](), files.unread
+        self.shapes = {}
+        self._places = dict[str, tuple[Path, str]]()
+        self.unread = files.unread
         self.dtypes: dict[str, str] = {}
         for path in files.paths():
             try:

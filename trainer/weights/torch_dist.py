@@ -97,7 +97,9 @@ class Megatron(WeightSource):
     def __init__(self, folder: Path, vocabulary: int = 0) -> None:
         if not (folder / ".metadata").is_file():
             raise ModelRefused(f"{folder} lacks .metadata. Save it with --ckpt-format torch_dist.")
-        self._folder, self._vocabulary, self.version = folder, vocabulary, folder.name
+        self._folder = folder
+        self._vocabulary = vocabulary
+        self.version = folder.name
         self._metadata = read_records(folder / ".metadata")
         self._places = {
             (index.fqn, getattr(index, "offset", None)): place
@@ -106,11 +108,13 @@ class Megatron(WeightSource):
         for place in self._places.values():
             if (file := folder / place.relative_path).stat().st_size < place.offset + place.length:
                 raise ModelRefused(f"{file} is truncated. Copy it again.")
-        self.shapes, self._keys = {}, dict[str, tuple[str, tuple[int, ...]]]()
+        self.shapes = {}
+        self._keys = dict[str, tuple[str, tuple[int, ...]]]()
         for key, stored in self._metadata.state_dict_metadata.items():
             if not hasattr(stored, "size") or re.search(r"optimizer\.|_extra_state", key):
                 continue
-            name, size = key, tuple(stored.size)
+            name = key
+            size = tuple(stored.size)
             for ours, fused in (_FUSED_NORMS | _LATENT_NORMS | _OTHER_NAMES).items():
                 name = name.replace(fused, ours)
             if re.match(rf"{_LAYERS}\D", name):
@@ -166,7 +170,8 @@ def write_torch_dist(
             "the run's checkpoint with torch.distributed.checkpoint."
         )
     (folder := out / RELEASE).mkdir()
-    fields, writer = _fields(config), _Writer(folder / "__0_0.distcp")
+    fields = _fields(config)
+    writer = _Writer(folder / "__0_0.distcp")
     names = {spec.name for spec in specs}
     for spec in specs:
         if spec.update is not Update.EXPERT_SHARES:
@@ -227,7 +232,9 @@ def megatron_names(name: str, names: Container[str]) -> list[str]:
     """
     if not (found := re.fullmatch(rf"({_LAYERS}\d+\.)(.*)", name)):
         return [name]
-    layer, engine, local = found[1], found[2], found[2]
+    layer = found[1]
+    engine = found[2]
+    local = found[2]
     is_latent = f"{layer}self_attention.linear_kv_down_proj.weight" in names
     fused = (_LATENT_NORMS if is_latent else {}) | _FUSED_NORMS
     for ours, theirs in fused.items():
@@ -302,7 +309,8 @@ class _Writer:
 
     def tensor(self, keys: Sequence[str], at: _Index, among: _Index, values: Tensor) -> None:
         """Write a tensor once, and register it under all `keys`."""
-        size, offsets = torch.Size(among + values.shape), torch.Size(at + (0,) * values.dim())
+        size = torch.Size(among + values.shape)
+        offsets = torch.Size(at + (0,) * values.dim())
         values = values[(None,) * len(at)]
         place = self._append(values)
         for key in keys:

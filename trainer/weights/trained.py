@@ -74,8 +74,10 @@ def open_weights(place: FoundCheckpoint, *, as_hf: bool = False) -> Weights:
             f"{absent} of the shards of {place.folder} are on other nodes. Use a checkpoint in the "
             "run's checkpoint.location."
         )
-    source, job = Saved(place.folder), _job_of(place, manifest)
-    config, named = _in_stage(job or _bare_job(manifest), manifest), {}
+    source = Saved(place.folder)
+    job = _job_of(place, manifest)
+    config = _in_stage(job or _bare_job(manifest), manifest)
+    named = {}
     arguments = of_command_line(config.script.arguments)
     if config.model.provider == BRIDGE_MODEL:
         named = bridged_config(config) if as_hf else {}
@@ -218,7 +220,8 @@ def _check_modules(run: Path | None, manifest: Manifest) -> None:
 
 
 def _of_megatron(folder: Path) -> Weights:
-    settings, source = saved_settings(folder), Megatron(folder)
+    settings = saved_settings(folder)
+    source = Megatron(folder)
     # Megatron's softmax includes the rows that pad the vocabulary, so they are kept.
     rows = source.shapes.get("embedding.word_embeddings.weight", (1,))[0]
     named = hf_config_of(settings, rows)
@@ -232,7 +235,8 @@ def _of_megatron(folder: Path) -> Weights:
 
 def _of_pretrained(folder: Path) -> Weights:
     """Open a checkpoint that was made of a Hugging Face model, and so has no arguments."""
-    before, source = read_object(folder / HF_CONFIG), Megatron(folder)
+    before = read_object(folder / HF_CONFIG)
+    source = Megatron(folder)
     config = job_of_hf(before, before["dtype"])
     fields = config.model.as_megatron() | config.model.megatron
     named = hf_config(

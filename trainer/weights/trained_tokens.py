@@ -30,7 +30,9 @@ from everstep.trainer.weights.hf_files import hf_initial
 from everstep.trainer.weights.hf_tokenizer import HfTokenizer, read_object, read_tokenizer
 from everstep.trainer.weights.megatron_tokenizer import Arguments
 
-BOS, EOS, PAD = "bos_token_id", "eos_token_id", "pad_token_id"
+BOS = "bos_token_id"
+EOS = "eos_token_id"
+PAD = "pad_token_id"
 _OF_WRITER: Final = ("_from_model_config", "transformers_version")
 _WHERE: Final = "If that is a relative path, run this command where the job was started."
 
@@ -90,7 +92,8 @@ def tokens_of(config: RunConfig, arguments: Arguments, size: int, name: str | No
             f"The data set {own[0]} was not found, so its tokenizer and its end-of-document id are "
             f"unknown. {_WHERE}"
         )
-    record, source = next(iter(records.values()), None), _source_of(config)
+    record = next(iter(records.values()), None)
+    source = _source_of(config)
     if name:
         tokenizer: HfTokenizer | None = _given(name, size, record, source)
     else:
@@ -117,7 +120,8 @@ def tokens_of(config: RunConfig, arguments: Arguments, size: int, name: str | No
     if template := next(filter(None, reversed(templates)), None):
         tokenizer = tokenizer.with_template(template)
     # transformers truncates to this length, which a longer context has outgrown.
-    most, length = tokenizer.settings.get("model_max_length"), config.train.seq_length
+    most = tokenizer.settings.get("model_max_length")
+    length = config.train.seq_length
     if isinstance(most, int) and most < length:
         tokenizer = replace(tokenizer, settings=tokenizer.settings | {"model_max_length": length})
     is_tuned = arguments.get("finetune") or arguments.get("pretrained_checkpoint")
@@ -128,10 +132,13 @@ def tokens_of(config: RunConfig, arguments: Arguments, size: int, name: str | No
 
 
 def _source_of(config: RunConfig) -> _Source:
-    initial, model = config.checkpoint.initial or "", config.model
+    initial = config.checkpoint.initial or ""
+    model = config.model
     if not (name := hf_initial(config) or model.hf):
         return _Source(None, {}, initial.startswith("megatron:"))
-    tokenizer, model_json, generation = None, json.loads(model.hf_config or "{}"), {}
+    tokenizer = None
+    model_json = json.loads(model.hf_config or "{}")
+    generation = {}
     # The source model may have been moved or deleted since the run.
     with suppress(ValueError, OSError):
         if name != model.hf:

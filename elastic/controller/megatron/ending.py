@@ -59,8 +59,12 @@ class MegatronEnding:
         world_size: int,
     ) -> None:
         self._world_size = world_size
-        self._job, self._saves, self._states = job, job.saves, states
-        self._policy, self._requests, self._checkpoints = policy, requests, checkpoints
+        self._job = job
+        self._saves = job.saves
+        self._states = states
+        self._policy = policy
+        self._requests = requests
+        self._checkpoints = checkpoints
         self._ended: tuple[ScriptEnded, float] | None = None
         """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
@@ -112,7 +116,9 @@ class MegatronEnding:
 
     def begin(self, outcome: str, reason: str, deadline: float = math.inf) -> None:
         """Begin shutting the job down. The deadline of an earlier stop request still applies."""
-        job, before, after = self._job, self._job.ending, self._states.committed
+        job = self._job
+        before = self._job.ending
+        after = self._states.committed
         if before is None:
             job.begin_ending(outcome, reason, after, deadline)
         elif before.outcome not in FINAL_OUTCOMES:
@@ -159,7 +165,8 @@ class MegatronEnding:
                 return []
             if ends := self._with_script(ended):
                 return ends
-        ending, plan = job.ending, job.plan
+        ending = job.ending
+        plan = job.plan
         if ending is None:
             return []
         if plan is None or plan.snapshots is None:
@@ -300,7 +307,8 @@ class MegatronEnding:
 
         `state` is the final state, which may be newer than any step that the ranks have reported.
         """
-        job, states = self._job, self._states
+        job = self._job
+        states = self._states
         reported = max(self._trained, job.commits.trained, states.committed)
         trained = max(reported, state.step if state else -1)
         on_disk = (it.step for it in states.loadable() if it.is_on_disk)
@@ -324,7 +332,8 @@ class MegatronEnding:
         """
         job = self._job
         assert job.ending is not None
-        outcome, reason = job.ending.outcome, job.ending.reason
+        outcome = job.ending.outcome
+        reason = job.ending.reason
         if self._policy.record.drops_hooks and not self._was_told_to_stop:
             why = why_hooks_are_needed(job, self._states.committed, self._world_size)
             if not why:

@@ -59,7 +59,8 @@ class GuestCalibration:
     """
 
     def __init__(self, job: Job, on_slowdown: Callable[[float], None]) -> None:
-        self._job, self._set_slowdown = job, on_slowdown
+        self._job = job
+        self._set_slowdown = on_slowdown
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
         """The recent step times, scaled to the plan's average step, to compare plans."""
         self._lengths: dict[int, float] = {}
@@ -96,7 +97,8 @@ class GuestCalibration:
         One is the step time when no GPU has failed. The other is the factor by which reduced-TP
         replicas are slower than estimated.
         """
-        before, finding = self._job.plan, self._finding
+        before = self._job.plan
+        finding = self._finding
         if before is not None and not before.guests and len(self._seconds) >= MEASURED_STEPS:
             self._full_seconds = median(self._seconds) * before.throughput
         if before is not None and before.full_replicas != (size := self._job.shape.full_replicas):
@@ -124,7 +126,8 @@ class GuestCalibration:
 
         The ranks restart if the measurement shows that a different plan would be faster.
         """
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         if (
             plan is None
             or not (plan.guests or self._uncorrected)
@@ -137,8 +140,10 @@ class GuestCalibration:
         ):
             return []
         self._judged = plan.generation
-        seconds, expected = median(self._seconds), self._full_seconds / plan.throughput
-        before, self._uncorrected = self._uncorrected, None
+        seconds = median(self._seconds)
+        expected = self._full_seconds / plan.throughput
+        before = self._uncorrected
+        self._uncorrected = None
         if seconds <= expected * NOISE:
             return []
         if before is not None and seconds >= before.to_beat:
@@ -195,7 +200,8 @@ class GuestCalibration:
 
         The cost of a restart is estimated from the previous one.
         """
-        job, shape = self._job, self._job.shape
+        job = self._job
+        shape = self._job.shape
         situation = job.situation(now).with_degraded()
         refused = situation.guests_refused or situation.guests_paused
         choice = choose_replicas(shape, plan.rows, situation.admitted, situation.preferred, refused)
@@ -203,7 +209,8 @@ class GuestCalibration:
             return []
         present = running_step(shape, plan).throughput
         left = (shape.steps - 1 - job.step_in_flight()) * seconds
-        saved, cost = left * (1 - present / choice.throughput), job.running_since - job.planned_at
+        saved = left * (1 - present / choice.throughput)
+        cost = job.running_since - job.planned_at
         is_enough = (choice.throughput - present) * shape.replicas > shape.rules.least_gain
         if not is_enough or saved <= max(0.0, cost) + seconds:
             return []
@@ -224,7 +231,8 @@ class GuestCalibration:
 
     def _length(self, plan: Plan, samples: int) -> float:
         """Return the time of a step relative to the plan's average, or 0 for an unusual size."""
-        shape, usual = self._job.shape, sum(plan.batch_split)
+        shape = self._job.shape
+        usual = sum(plan.batch_split)
         if usual == shape.global_batch_size:
             return float(samples == usual)
         if not self._lengths:

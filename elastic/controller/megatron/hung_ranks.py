@@ -26,7 +26,8 @@ class HungRanks:
     """The culprits of the deadlocks in `job`."""
 
     def __init__(self, job: Job, evidence: Evidence) -> None:
-        self._job, self._evidence = job, evidence
+        self._job = job
+        self._evidence = evidence
         self._suspects: dict[DeviceId, StackSnapshot] = {}
         """The ranks of a deadlock in which all seemed to wait, until they have stopped."""
 
@@ -43,7 +44,9 @@ class HungRanks:
 
         If this returns anything, the next plan must wait for that failure.
         """
-        job, suspects, self._suspects = self._job, self._suspects, {}
+        job = self._job
+        suspects = self._suspects
+        self._suspects = {}
         late = [it for it in job.quiescence.answers.by_member.values() if it.is_late]
         # Several may wait for each other in kernels that no abort ends, such as DeepEP's.
         if len(late) != 1 or job.quiescence.lost:

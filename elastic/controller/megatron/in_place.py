@@ -42,7 +42,9 @@ class InPlace:
     def __init__(
         self, job: Job, policy: FailurePolicy, pauses: Pauses, obstacle: Callable[[], str]
     ) -> None:
-        self._job, self._pauses, self._obstacle = job, pauses, obstacle
+        self._job = job
+        self._pauses = pauses
+        self._obstacle = obstacle
         self._policy = policy
         self._why_killed = ""
 
@@ -59,7 +61,8 @@ class InPlace:
 
     def why_not(self, now: float) -> str:
         """Return why all ranks of the next plan must be new processes, or ""."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         if why := rules_of(job.shape).why_new_processes:
             return why
         if plan is None or plan.snapshots is None:
@@ -76,7 +79,8 @@ class InPlace:
 
     def add_to_order(self, quiesce: Quiesce, now: float, why_not: str = "") -> Quiesce:
         """Let the ranks that `quiesce` stops keep their processes, if they may."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         is_starting = plan is None or job.ran != plan.generation
         if is_starting and not (job.is_announced or self._policy.evidence.is_in_place):
             why_not = "the ranks were still starting"
@@ -103,7 +107,8 @@ class InPlace:
         self, situation: Situation, restart: Restart, now: float
     ) -> tuple[Situation, Plan | NoPlan]:
         """Make the next plan, and leave out the cold workers if the warm ones do just as well."""
-        shape, resting = self._job.shape, self._resting(now)
+        shape = self._job.shape
+        resting = self._resting(now)
         plan = plan_restart(shape, situation, restart)
         if isinstance(plan, NoPlan) or len(resting) < len(plan.members) or self.is_warm(plan, now):
             return situation, plan
@@ -122,7 +127,8 @@ class InPlace:
 
     def add_to_plan(self, plan: Plan, now: float) -> Plan:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
-        job, snapshots = self._job, plan.snapshots
+        job = self._job
+        snapshots = plan.snapshots
         if snapshots is None or plan.members.isdisjoint(self._resting(now)):
             return plan
         seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
@@ -133,7 +139,8 @@ class InPlace:
     @property
     def start_seconds(self) -> float:
         """The time that new processes last took from their plan to its first step."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         if plan is None or plan.snapshots is None:
             return 0.0
         known = plan.snapshots.start_seconds

@@ -284,7 +284,9 @@ class MegatronJob(Job):
 
     def _refuse_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:
         """Ban reduced TP, because a rank has found it impossible or a guest could not start."""
-        generation, member, reason = refused.generation, refused.member, refused.reason
+        generation = refused.generation
+        member = refused.member
+        reason = refused.reason
         if self._has_guests and (kind := outage_in(refused.cause, has_run=False)):
             self._restart_for = self._restart_for or reason
             self.errors.add(Error(kind, reason, now, member, (member.device,)))
@@ -317,7 +319,8 @@ class MegatronJob(Job):
 
     def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Load an older state. If the storage is away, the failure policy decides instead."""
-        cause, member = describe_refusal(refused), refused.member
+        cause = describe_refusal(refused)
+        member = refused.member
         kind = ErrorKind.HANDLED if refused.is_damaged else ErrorKind.STORAGE
         self.errors.add(Error(kind, f"{cause}: {refused.reason}", now, member, (member.device,)))
         if self.stops_at_once:
@@ -434,7 +437,8 @@ class MegatronJob(Job):
 
     def break_stall(self, awaited: Iterable[Member], now: float) -> list[Effect]:
         """Start a recovery from a deadlock, and report the ranks that caused it as hung."""
-        hang, generation = self.stalls.hang, self.generation
+        hang = self.stalls.hang
+        generation = self.generation
         result = super().break_stall(awaited, now)
         first = self.errors.first
         if self.generation == generation or (first and first.kind is ErrorKind.IN_PLACE):
@@ -479,7 +483,8 @@ class MegatronJob(Job):
 
     def _kill_leaving_ranks(self, now: float) -> list[Effect]:
         """Stop waiting for aborts that may be stuck, if the snapshot must be written soon."""
-        order, is_late = self._announced, self.ending or self._terminations.nodes
+        order = self._announced
+        is_late = self.ending or self._terminations.nodes
         if is_late and order and order.urgent and order.in_place and self.quiescence.awaited:
             return self.announce(HURRY, True, now)
         return []
@@ -512,7 +517,8 @@ class MegatronJob(Job):
         The job needs every node that runs ranks. Until these have committed a step, it also needs
         the nodes that have the in-memory snapshot from which they resume, or its fallback.
         """
-        plan, nodes = self.plan, super().nodes_in_use()
+        plan = self.plan
+        nodes = super().nodes_in_use()
         if plan is None or plan.snapshots is None:
             return nodes
         if not (self._states.needs_loaded or self.updates.is_on_trial(plan.generation)):
@@ -593,7 +599,8 @@ class MegatronJob(Job):
             return result + waits
         newest = state
         state = self._instead_of(newest)
-        restart, situation = self._states.restart_from(state), self.situation(now)
+        restart = self._states.restart_from(state)
+        situation = self.situation(now)
         if state != newest:
             why = f"the snapshot of iteration {newest.step + 1} does not load"
             situation = dataclasses.replace(situation, rollback=why)
@@ -685,7 +692,8 @@ class MegatronJob(Job):
         return self._checks.hand_to(plan, check)
 
     def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
-        before, committed = self.plan, min(self.committed, plan.resume_step - 1)
+        before = self.plan
+        committed = min(self.committed, plan.resume_step - 1)
         if before is not None:
             self._kept = RanksKept(self, plan, self._in_place.why_not(now), now)
         plan = self._in_place.hand_to(self._rollbacks.hand_to(plan))

@@ -51,7 +51,8 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
 
 def restored_entry(plan: Plan) -> RestoredEntry:
     """Return the entry for a rollback, which names a snapshot or one of Megatron's checkpoints."""
-    entry, snapshots = journal_entries.restored_entry(plan), plan.snapshots
+    entry = journal_entries.restored_entry(plan)
+    snapshots = plan.snapshots
     assert snapshots is not None
     if snapshots.restore is not None:
         tier = Tier.SHARED if snapshots.folder else "memory"

@@ -21,7 +21,8 @@ class MemoryReadings:
     """Calls `on_profile` with each new finding about the memory of `job`."""
 
     def __init__(self, job: Job, on_profile: Callable[[MemoryProfile | None], None]) -> None:
-        self._job, self._on_profile = job, on_profile
+        self._job = job
+        self._on_profile = on_profile
         self._fullest: MemoryReading | None = None
         if job.plan is not None and job.plan.snapshots is not None:
             self._on_profile(job.plan.snapshots.memory)

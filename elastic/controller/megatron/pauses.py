@@ -52,7 +52,8 @@ class Pauses:
 
     def record_plan(self, generation: int, at: float) -> None:
         """Begin measuring the pause of a new plan."""
-        self._planned_at, self._postponed = {generation: at}, None
+        self._planned_at = {generation: at}
+        self._postponed = None
 
     def record_step(self, done: StepDone | ResumedEntry) -> None:
         """End the measurement, if this is the first step of the newest plan."""
@@ -73,7 +74,8 @@ class Pauses:
 
     def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
         """Return the journal entry that makes these workers wait, unless they are worth a pause."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         if plan is None or rules_of(job.shape).keeps_every_guest:
             return []
         situation = job.situation(now).with_degraded()

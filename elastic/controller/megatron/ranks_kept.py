@@ -27,7 +27,9 @@ class RanksKept:
     """
 
     def __init__(self, job: Job, plan: Plan, why_not: str, now: float) -> None:
-        self._job, self._plan, self._planned_at = job, plan, now
+        self._job = job
+        self._plan = plan
+        self._planned_at = now
         self._reasons = [why_not] if why_not else _why_new(job, plan)
         self._started: list[RankStarted] = []
         self._ended_at: dict[str, float] = {}

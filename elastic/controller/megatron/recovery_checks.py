@@ -43,7 +43,8 @@ class RecoveryChecks:
     """The verdicts on the recoveries of `job`, whose script was started for `world_size` ranks."""
 
     def __init__(self, job: Job, world_size: int) -> None:
-        self._job, self._world_size = job, world_size
+        self._job = job
+        self._world_size = world_size
         latest = job.plan.snapshots if job.plan else None
         self._verdicts = {verdict.kind: verdict for verdict in latest.verdicts} if latest else {}
         self._checked_changes = set(latest.checked_changes if latest else ())
@@ -195,7 +196,8 @@ class RecoveryChecks:
         )
         if earlier is None:
             return check, state
-        result, has_moved = known[earlier.step + 1], _ranks(origin) != _ranks(plan)
+        result = known[earlier.step + 1]
+        has_moved = _ranks(origin) != _ranks(plan)
         return Check(check.kind, result, has_moved, check.reentry, is_unproven), earlier
 
     def without_repeat(self, plan: Plan, *, is_trial: bool = False) -> Check | None:
@@ -259,7 +261,8 @@ class RecoveryChecks:
             check = self._second_step
         if check is None or check.known is None or _of(plan).command != self._command:
             return None
-        known, is_last_resort = check.known, bool(self.why_not(RecoveryKind.SAME_LAYOUT))
+        known = check.known
+        is_last_resort = bool(self.why_not(RecoveryKind.SAME_LAYOUT))
         if is_last_resort and check.dispute is not None:
             # The second step followed a wrong one, so a checkpoint can only reproduce the first.
             known = check.dispute.old
@@ -297,7 +300,9 @@ def _of(plan: Plan) -> SnapshotPlan:
 
 def _changes(plan: Plan) -> set[str]:
     """Return how a plan changes the script's model. Each change can go wrong in its own way."""
-    snapshots, layout, changes = _of(plan), plan.layout, set()
+    snapshots = _of(plan)
+    layout = plan.layout
+    changes = set()
     for guest in plan.guests:
         if guest.stages:
             changes.add("fewer stages")

@@ -122,7 +122,9 @@ class RestartsJob(Job):
         return []
 
     def _record_signs(self, note: CommandWatched, now: float) -> list[Effect]:
-        member, was_silent, limits = note.member, self._is_silent, self.limits
+        member = note.member
+        was_silent = self._is_silent
+        limits = self.limits
         (self._silent.add if note.is_silent else self._silent.discard)(member)
         if note.stopped_pid is not None:
             text = (
@@ -237,7 +239,8 @@ class RestartsJob(Job):
             return waits
         if isinstance(plan, NoPlan):
             return self._await_devices(len(situation.workers), now)
-        self._replacements, self._failure = Replacements(self), ""
+        self._replacements = Replacements(self)
+        self._failure = ""
         self._finished, self._silent = set(), set()
         self.policy.record_plan()
         return self._publish(replace(plan, reason=self._describe(plan)), now)

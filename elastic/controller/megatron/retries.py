@@ -20,13 +20,16 @@ class Retries:
     """
 
     def __init__(self, job: Job, policy: FailurePolicy, states: MegatronStates) -> None:
-        self._job, self._policy, self._states = job, policy, states
+        self._job = job
+        self._policy = policy
+        self._states = states
         self._written_after = 0
         """The latest plan after whose failure the agents were told to write."""
 
     def wait(self, state: State, now: float) -> list[Effect] | None:
         """Return None once ranks may load `state` and try again."""
-        job, decision = self._job, self._policy.decision
+        job = self._job
+        decision = self._policy.decision
         if decision is None or job.ending is not None:
             return None
         if decision.sets_snapshot_aside:

@@ -47,7 +47,9 @@ class Rollbacks:
     """The rollbacks and skipped batches of `job`."""
 
     def __init__(self, job: Job, states: MegatronStates, end: MegatronEnding) -> None:
-        self._job, self._states, self._end = job, states, end
+        self._job = job
+        self._states = states
+        self._end = end
         self._recent: list[RollbackEntry] = []
         self._requests: dict[str, RollbackRequested] = {}
         self._answered: set[str] = set()
@@ -70,7 +72,8 @@ class Rollbacks:
 
     def recall(self, journaled: Journaled) -> list[Effect]:
         """Restore the decisions of earlier leaders, and return their journal entries."""
-        entries, plan = journaled.of(RollbackEntry), self._job.plan
+        entries = journaled.of(RollbackEntry)
+        plan = self._job.plan
         self._answered = {entry.request for entry in entries}
         self._answered |= {entry.request for entry in journaled.of(RollbackRefusedEntry)}
         if plan is None or plan.snapshots is None:
@@ -137,7 +140,8 @@ class Rollbacks:
 
     def stop_for_request(self, now: float) -> list[Effect]:
         """Stop the running ranks if a request is waiting."""
-        job, request = self._job, self._next_request
+        job = self._job
+        request = self._next_request
         if request is None:
             return []
         if self._states.takes_snapshots:
@@ -145,7 +149,8 @@ class Rollbacks:
         if not job.saves.is_on:
             return self._refuse(request, "the job has neither snapshots nor --save")
         # A pause would save, and Megatron's retention might then delete the newest checkpoint.
-        newest, before = job.saves.newest, self._first_changed(request)
+        newest = job.saves.newest
+        before = self._first_changed(request)
         needs_newest = newest is not None and newest.step < before <= self._states.committed
         return job.announce(_cause_of(request), needs_newest, now)
 
@@ -252,7 +257,9 @@ class Rollbacks:
 
     def _record(self, entry: RollbackEntry) -> list[Effect]:
         """Put a decision into effect, unless a plan already has, and return its journal entries."""
-        job, first, last = self._job, entry.resume_step, entry.step
+        job = self._job
+        first = entry.resume_step
+        last = entry.step
         self._recent.append(entry)
         self._close_request(entry.request)
         if entry.generation == self._generation:
@@ -270,14 +277,16 @@ class Rollbacks:
 
     def hand_to(self, plan: Plan) -> Plan:
         """Add the recent decisions to `plan`, which is about to be published."""
-        job, before = self._job, self._job.plan
+        job = self._job
+        before = self._job.plan
         assert plan.snapshots is not None
         if before is not None and before.snapshots is not None and not job.has_trained:
             # Its first rank may have been stopped before it had moved the checkpoints aside.
             self._abandoned = max(self._abandoned, before.snapshots.abandoned)
         steps = job.anomalies.settings.rollback_window_steps
         self._recent = [it for it in self._recent if it.step >= plan.resume_step - steps]
-        abandoned, self._abandoned = self._abandoned, 0
+        abandoned = self._abandoned
+        self._abandoned = 0
         snapshots = replace(plan.snapshots, rollbacks=tuple(self._recent), abandoned=abandoned)
         return replace(plan, snapshots=snapshots)
 

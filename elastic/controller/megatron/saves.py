@@ -107,7 +107,8 @@ class MegatronSaves(Saves):
         A checkpoint from an earlier launch is included only if this launch resumes from --save, and
         only if it is no newer than the state that this launch loads.
         """
-        rules, is_running = self._rules, bool(self._plans)
+        rules = self._rules
+        is_running = bool(self._plans)
         continues = rules.saved is not None or rules.snapshot_on_disk is not None
         # The first plan of this start has discarded any newer checkpoint of an earlier start.
         known = [
@@ -174,7 +175,8 @@ class MegatronSaves(Saves):
         between the two reports. The checkpoint may be all that is left of the step's training
         state. Call this once all ranks have stopped.
         """
-        finalized, self._unfinalized = self._unfinalized, None
+        finalized = self._unfinalized
+        self._unfinalized = None
         if finalized is None or self.is_discarded(*reversed(finalized.checkpoint)):
             return []
         return self.record(finalized, now)

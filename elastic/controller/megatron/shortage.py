@@ -23,7 +23,10 @@ class Shortage:
     def __init__(
         self, job: Job, states: MegatronStates, terminations: Terminations, end: MegatronEnding
     ) -> None:
-        self._job, self._states, self._terminations, self._end = job, states, terminations, end
+        self._job = job
+        self._states = states
+        self._terminations = terminations
+        self._end = end
         self._since: float | None = None
 
     def record_plan(self) -> None:

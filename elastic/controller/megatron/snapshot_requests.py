@@ -54,8 +54,10 @@ class SnapshotRequests:
         """Ask for a snapshot if a GPU that trains has had a warning, or has been asked to leave."""
         job = self._job
         leaving = job.members.asked_to_leave() | job.members.leaving()
-        warned, drained = self._warned, leaving - self._leaving
-        self._warned, self._leaving = set(), leaving
+        warned = self._warned
+        drained = leaving - self._leaving
+        self._warned = set()
+        self._leaving = leaving
         if not (warned or drained) or not self._has_steps_at_risk or self._hurried_at < math.inf:
             return []
         used = {member.device for member in job.placed}

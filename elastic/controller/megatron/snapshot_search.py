@@ -32,15 +32,19 @@ class SnapshotSearch:
     """What `job` knows of the snapshots that are not complete in its agents' memory."""
 
     def __init__(self, job: Job, states: MegatronStates, saves: MegatronSaves) -> None:
-        self._job, self._states, self._saves = job, states, saves
+        self._job = job
+        self._states = states
+        self._saves = saves
         self.is_waiting = False
         """Whether the search has held up the latest attempt to plan."""
         self._rules = rules_of(job.shape)
         self._on_disk = SnapshotsFound()
         self._looked_for: object = None
-        self._looked_at, self._looked_after = -math.inf, 0.0
+        self._looked_at = -math.inf
+        self._looked_after = 0.0
         self._is_looking = False
-        self._noted_in, self._noted_after = 0, 0.0
+        self._noted_in = 0
+        self._noted_after = 0.0
         self._accounted_for = 0
         """The latest plan for which a node of every shard has reported."""
         self._rolled_back = 0, 0
@@ -48,7 +52,8 @@ class SnapshotSearch:
 
     def record_found(self, found: SnapshotsFound) -> None:
         """Record what the leader has found on disk."""
-        self._on_disk, self._is_looking = found, False
+        self._on_disk = found
+        self._is_looking = False
         self._states.writes.forget_deleted(found)
         if self._states.rollback:
             self._saves.forget_deleted(found.checkpoints)
@@ -66,7 +71,8 @@ class SnapshotSearch:
         return effects
 
     def _search(self, now: float, has_failed_load: bool) -> list[Effect] | None:
-        job, states = self._job, self._states
+        job = self._job
+        states = self._states
         best = newest_state(states.loadable())
         step = best.step if best else states.first_step - 1
         lost_steps = states.committed - step
@@ -97,17 +103,20 @@ class SnapshotSearch:
 
     def _absent(self) -> set[int]:
         """Return the nodes of the latest plan that have not said which snapshots they hold."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         reported = job.quiescence.snapshots.keys() & job.members.agents.keys()
         return plan.snapshots.servers.keys() - reported if plan and plan.snapshots else set()
 
     def _may_have_trained_on(self, best: State | None) -> bool:
         """Return whether absent nodes may have the only copy of a shard of an unreported step."""
-        plan, absent = self._job.plan, self._absent()
+        plan = self._job.plan
+        absent = self._absent()
         if plan is None or plan.snapshots is None or plan.generation == self._accounted_for:
             return False
         is_of_plan = best and best.snapshot and best.snapshot.generation == plan.generation
-        agents, servers = self._job.members.agents, plan.snapshots.servers
+        agents = self._job.members.agents
+        servers = plan.snapshots.servers
         # An agent that was restarted has lost its memory, so its empty report proves nothing.
         witnesses = {n for n in servers.keys() - absent if agents[n].snapshots == servers[n]}
         nodes = {member.device.node for _, member in plan.whole_placement}
@@ -118,13 +127,15 @@ class SnapshotSearch:
 
     def _record_checkpoint_after(self, newest: int, now: float) -> list[Effect]:
         """Record the latest checkpoint on disk beyond step `newest`, which nobody reported."""
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         if plan is None or self._rules.shares_save:
             return []
         for step in sorted(self._on_disk.checkpoints, reverse=True):
             if step <= newest:
                 break
-            checkpoint, first = CheckpointId(step, plan.generation), plan.whole_placement[0].member
+            checkpoint = CheckpointId(step, plan.generation)
+            first = plan.whole_placement[0].member
             if self._was_skipped(step):
                 job.tiers.record_saved(checkpoint)
             elif effects := job.saves.record(Finalized(checkpoint, first, 0), now):
@@ -154,7 +165,9 @@ class SnapshotSearch:
         return self._job.generation, [(node, agent.life) for node, agent in agents.items()]
 
     def _look(self, now: float) -> list[Effect]:
-        self._looked_for, self._looked_at, self._is_looking = self._circumstances(), now, True
+        self._looked_for = self._circumstances()
+        self._looked_at = now
+        self._is_looking = True
         self._looked_after = self._job.quiescence.waited(now)
         return [FindSnapshots()]
 
@@ -173,7 +186,9 @@ class SnapshotSearch:
         return newest_state(state for state in valid if state.step < sound_before)
 
     def _await_nodes(self, lost_steps: int, now: float) -> list[Effect] | None:
-        job, limits, absent = self._job, self._job.limits, self._absent()
+        job = self._job
+        limits = self._job.limits
+        absent = self._absent()
         # A node whose lease ended may be dead, so it is only worth the time of the lost steps.
         lives = any(node in job.members.agents or node in job.members.silent for node in absent)
         worth = math.inf if lives else lost_steps * job.saves.step_seconds

@@ -22,7 +22,8 @@ from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.snapshots import NO_NODE, SnapshotId
 from everstep.health.formatting import duration
 
-SHORTEST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 30.0
+SHORTEST_PAUSE_SECONDS = 1.0
+LONGEST_PAUSE_SECONDS = 30.0
 
 
 class SnapshotWrites:
@@ -37,7 +38,8 @@ class SnapshotWrites:
         self.written: set[SnapshotId] = set()
         self._deleted: set[SnapshotId] = set()
         self.problem = ""
-        self._save, self._timeout_seconds = save, timeout_seconds
+        self._save = save
+        self._timeout_seconds = timeout_seconds
         self._order: WriteSnapshot | None = None
         self._awaited: set[int] = set()
         self._holding: Mapping[int, int] = {}
@@ -112,7 +114,9 @@ class SnapshotWrites:
         `holding` has the life number of each agent that has listed its snapshots. An agent that has
         registered again since the last call knows nothing of the order.
         """
-        order, before, self._holding = self._order, self._holding, holding
+        order = self._order
+        before = self._holding
+        self._holding = holding
         if order is None:
             return []
         if lost := {node for node in self._awaited if holding.get(node) != before[node]}:

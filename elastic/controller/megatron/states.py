@@ -61,7 +61,9 @@ class MegatronStates:
         checks: RecoveryChecks,
     ) -> None:
         self._checks = checks
-        self._job, self._saves, self._location = job, saves, checkpoints.location
+        self._job = job
+        self._saves = saves
+        self._location = checkpoints.location
         self._rules = rules = rules_of(job.shape)
         self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds, job.plans)
         if rules.snapshot_on_disk is not None:
@@ -132,7 +134,9 @@ class MegatronStates:
         return [entry] if is_news else []
 
     def _record_pace(self, report: SnapshotInterval) -> list[Effect]:
-        generation, step, effects = report.generation, report.step, list[Effect]()
+        generation = report.generation
+        step = report.step
+        effects = list[Effect]()
         before = self._spacing.get(generation, (1.0, "copying", False))
         self._spacing = {generation: report.spacing}
         if report.spacing != before:
@@ -181,7 +185,8 @@ class MegatronStates:
     def before(self, step: int) -> list[State]:
         """Return the usable snapshots and checkpoints that do not include `step`."""
         job = self._job
-        agents, reported = job.members.agents, job.quiescence.snapshots
+        agents = job.members.agents
+        reported = job.quiescence.snapshots
         in_memory = states_in_memory({n: held for n, held in reported.items() if n in agents})
         snapshots = [
             state
@@ -208,7 +213,8 @@ class MegatronStates:
 
     def to_load(self) -> State | NoPlan:
         """Return the snapshot or checkpoint that restarted ranks load, or why there is none."""
-        rules, plan = self._rules, self._job.plan
+        rules = self._rules
+        plan = self._job.plan
         if (state := newest_state(self.loadable())) is not None:
             return state
         newest = max(self.committed, plan.resume_step - 1 if plan else -1)
@@ -247,7 +253,8 @@ class MegatronStates:
         job = self._job
         has_run = bool(job.plans) and job.ran == max(job.plans)
         redone = has_run and job.announced is not None and job.announced.urgent
-        committed, is_ending = self.committed, job.ending is not None
+        committed = self.committed
+        is_ending = job.ending is not None
         older = (it for it in self.loadable() if it.step <= state.step)
         fallback = fallback_for(state, older, committed)
         return Restart(state, committed, job.members.agents, redone, is_ending, fallback)

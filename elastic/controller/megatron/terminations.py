@@ -44,7 +44,9 @@ class Terminations:
     """The draining nodes of `job`, and what their exit would cost."""
 
     def __init__(self, job: Job, states: MegatronStates, requests: SnapshotRequests) -> None:
-        self._job, self._states, self._requests = job, states, requests
+        self._job = job
+        self._states = states
+        self._requests = requests
         self._judged: object = None
         self._is_critical = False
         self._stopped_plan = 0
@@ -82,7 +84,9 @@ class Terminations:
 
     def check(self, now: float) -> list[Effect]:
         """Stop the ranks if the state must be saved now, and show the agents that a leader acts."""
-        job, plan, states = self._job, self._job.plan, self._states
+        job = self._job
+        plan = self._job.plan
+        states = self._states
         if plan is None or not job.saves.is_on or not (job.members.draining or job.ending):
             return []
         if self._judged != (known := (plan.generation, job.members.changes)):
@@ -135,7 +139,8 @@ class Terminations:
 
     def _needs_them(self, plan: Plan, now: float) -> bool:
         """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
-        job, snapshots = self._job, plan.snapshots
+        job = self._job
+        snapshots = plan.snapshots
         if snapshots is None or self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
             return False
         nodes = {member.device.node for _, member in plan.whole_placement}

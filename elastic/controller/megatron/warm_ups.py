@@ -32,7 +32,8 @@ class WarmUps:
     """The warm-ups of the idle workers of `job`. A worker that fails stays a cold spare."""
 
     def __init__(self, job: Job, in_place: InPlace) -> None:
-        self._job, self._in_place = job, in_place
+        self._job = job
+        self._in_place = in_place
         self._warm: set[Member] = set()
         self._cold: set[Member] = set()
         self._considered: object = None
@@ -50,7 +51,8 @@ class WarmUps:
         """Forget the warm processes that a new plan uses or ends."""
         self._warm = self._warm - plan.members if plan.is_in_place else set()
         self._cold -= plan.members
-        self._joins_at, self._is_holding = None, False
+        self._joins_at = None
+        self._is_holding = False
 
     def record_step(self, done: StepDone) -> None:
         """Record a step's time, from which the rest of the job is estimated."""

@@ -46,7 +46,10 @@ class WrongResults:
         rollbacks: Rollbacks,
         flaky: FlakyGpus,
     ) -> None:
-        self._job, self._states, self._end, self._rollbacks = job, states, end, rollbacks
+        self._job = job
+        self._states = states
+        self._end = end
+        self._rollbacks = rollbacks
         self._policy = policy
         self._flaky = flaky
         self._is_rerunning = False
@@ -199,7 +202,8 @@ class WrongResults:
 
     def _halt(self, anomaly: Anomaly, cause: str) -> None:
         """End the job, unless torchrun would restart it and the user has chosen no policy."""
-        job, settings = self._job, self._job.anomalies.settings
+        job = self._job
+        settings = self._job.anomalies.settings
         self._rollbacks.rule_out(anomaly.step, cause)
         is_undecided = anomaly.diagnosis is Diagnosis.UNDECIDED
         self.outcome = "resume_to_disambiguate" if is_undecided else "failed_on_result_validation"
@@ -291,7 +295,8 @@ class WrongResults:
 
     def carry_over(self, plan: Plan) -> None:
         """Leave an unfinished rerun to `plan`, which is about to be published."""
-        pending, rerun = self._job.pending_reruns, self._rerun
+        pending = self._job.pending_reruns
+        rerun = self._rerun
         if pending.open is None and rerun is not None and rerun.step >= plan.resume_step:
             # A failure may have come between the verdict and the step's commit.
             has_counted = self._flaky.has_counted(max(self._job.plans), rerun.step)
@@ -304,7 +309,8 @@ class WrongResults:
                 has_same_layout=rerun.layout == _layout_of(plan),
             )
             pending.order(rerun)
-        self._is_rerunning, self.outcome = pending.open is not None, "halted"
+        self._is_rerunning = pending.open is not None
+        self.outcome = "halted"
 
     def readmit_suspects(self) -> None:
         """Once the step has been rerun, let the suspects that were not fenced rejoin the job."""

@@ -135,7 +135,8 @@ def choose_replicas(
     options = list(_options(shape, regrouping, dropping)) if has_guests else []
     preferred_first = [*options, dropping] if rules.keeps_every_guest else [dropping, *options]
     best = max(preferred_first, key=lambda option: _worth(shape, option))
-    alternatives, remark = [Alternative(Action.SWAP_SPARE, 1.0, lack)], ""
+    alternatives = [Alternative(Action.SWAP_SPARE, 1.0, lack)]
+    remark = ""
     if best.guests:
         why = "megatron.damaged_replicas is guest" if rules.keeps_every_guest else "it is slower"
         alternatives.append(Alternative(Action.DROP_REPLICA, dropping.step.throughput, why))
@@ -193,7 +194,8 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
     """Yield the candidate placements that have reduced-TP replicas. Earlier ones win ties."""
     rules = rules_of(shape)
     together = rules.replicas_together
-    most, fewest = regrouping.most, fewest_replicas(shape) // together
+    most = regrouping.most
+    fewest = fewest_replicas(shape) // together
     counts: Sequence[int] = range(most, fewest - 1, -1)[:COUNTS_TRIED]
     sharings = [Sharing.EVENLY, Sharing.BEST_FIRST]
     if rules.keeps_every_guest:
@@ -201,11 +203,10 @@ def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iter
         counts = [n for n in reversed(counts) if n >= min(most, regrouping.intact)]
     fitting = fitting_sizes(shape)
     for count in counts if fitting else ():
-        whole, leftovers = count * together, Leftovers(regrouping, count)
-        ranked, seen = (
-            [best_first(shape, whole, it) for it in fitting],
-            set[tuple[GuestSize, ...]](),
-        )
+        whole = count * together
+        leftovers = Leftovers(regrouping, count)
+        ranked = [best_first(shape, whole, it) for it in fitting]
+        seen = set[tuple[GuestSize, ...]]()
         for sizes, sharing in product(ranked, sharings):
             guests = leftovers.allot(sizes, sharing)
             for some in _affordable(shape, whole, guests):
@@ -243,7 +244,8 @@ def _worth(shape: JobShape, option: _Option) -> float:
 
 def _why_no_guest(shape: JobShape, dropping: _Option) -> str:
     """Explain why the unused workers form no reduced-TP replica, although the job allows that."""
-    guests, whole = rules_of(shape).guests, dropping.whole
+    guests = rules_of(shape).guests
+    whole = dropping.whole
     assert guests is not None
     sizes = dropping.leftovers.possible(sizes_at(shape, range(1, shape.tensor + 1)))
     allowed = [size for size in sizes if size.degree in guests.degrees]

@@ -34,7 +34,8 @@ def with_command(shape: JobShape, encoded: bytes) -> JobShape:
 
     `encoded` is the result of `command_shape` for the changed command.
     """
-    part, own = msgspec.msgpack.decode(encoded, type=_Part), rules_of(shape)
+    part = msgspec.msgpack.decode(encoded, type=_Part)
+    own = rules_of(shape)
     # These fields describe this start of the job, and do not follow from the command.
     rules = replace(
         part.rules,

@@ -54,10 +54,12 @@ class Domains:
 
         Larger blocks choose first, so no GPU is wasted if each size divides the next.
         """
-        unused, homes = Counter(gpus), list(map(self.home, blocks))
+        unused = Counter(gpus)
+        homes = list(map(self.home, blocks))
         chosen = [domain for domain, _ in homes]
         for size in sorted(set(map(len, blocks)), reverse=True):
-            moving, wanted = list[int](), Counter[int]()
+            moving = list[int]()
+            wanted = Counter[int]()
             for index in sorted(range(len(blocks)), key=lambda index: -homes[index][1]):
                 domain, workers = homes[index]
                 if len(blocks[index]) < size:

@@ -53,10 +53,8 @@ def outcome_of_loss(
     shape: JobShape, devices: Sequence[DeviceId], lost: Collection[DeviceId]
 ) -> Outcome | NoPlan:
     """Return the planner's decision after the cluster of `devices` loses the `lost` GPUs."""
-    preferred, workers = (
-        preferred_devices(shape, devices),
-        {device: Member(device, 1) for device in devices},
-    )
+    preferred = preferred_devices(shape, devices)
+    workers = {device: Member(device, 1) for device in devices}
     first = choose_replicas(shape, {}, workers, preferred)
     if isinstance(first, NoPlan):
         return first
@@ -64,7 +62,9 @@ def outcome_of_loss(
     after = choose_replicas(shape, first.placement.rows, left, preferred)
     if isinstance(after, NoPlan):
         return after
-    whole, sizes, step = after.whole, after.guest_sizes, after.step
+    whole = after.whole
+    sizes = after.guest_sizes
+    step = after.step
     dropping = (e.throughput for e in after.alternatives if e.action is Action.DROP_REPLICA)
     return Outcome(
         whole=whole,

@@ -62,13 +62,16 @@ class Regrouping:
         preferred: Devices,
         intact_first: bool,
     ) -> None:
-        self.shape, self.before, nodes = shape, before, per_node(workers)
+        self.shape = shape
+        self.before = before
+        nodes = per_node(workers)
         running = partial(_in_full_groups, shape, before, workers)
         self.locality = locality = Locality(shape, preferred, nodes, running)
         if locality.on_host > 1:
             workers = _in_whole_runs(workers, locality.on_host)
             nodes = per_node(workers)
-        self.workers, self.gpus = set(workers.values()), locality.domains.count(nodes)
+        self.workers = set(workers.values())
+        self.gpus = locality.domains.count(nodes)
         self.survivors = list(_survivors(shape, before, workers, preferred))
         self._together = together = locality.together
         self.group_size = size = together * shape.tensor * shape.stages
@@ -91,13 +94,17 @@ class Regrouping:
 
     def place(self, count: int, reserved: Counter[int] | None = None) -> dict[int, Row]:
         """Assign workers to the first `count` groups, and leave each domain its `reserved` GPUs."""
-        locality, groups = self.locality, sorted(self.groups[:count])
-        domains, gpus = locality.domains, self.gpus - reserved if reserved else self.gpus
+        locality = self.locality
+        groups = sorted(self.groups[:count])
+        domains = locality.domains
+        gpus = self.gpus - reserved if reserved else self.gpus
         size = locality.best_size(gpus, count * self.group_size)
         ordered = locality.ordered(size)
         if size == 1:
             # Nothing binds a rank, but a TP group still looks on its own nodes first.
-            domains, gpus, size = Anywhere(), Counter({0: gpus.total()}), self.shape.tensor
+            domains = Anywhere()
+            gpus = Counter({0: gpus.total()})
+            size = self.shape.tensor
         blocks = [block for group in groups for block in self._blocks(group, size)]
         chosen = domains.settle(blocks, gpus)
         assert chosen is not None

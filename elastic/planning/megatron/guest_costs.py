@@ -124,7 +124,8 @@ def _seconds(
 
     A guest has neither Userbuffers nor the flex dispatcher, and waits for all of its collectives.
     """
-    is_full, domain = guest is None, RACK_GPUS if has_racks else model.node_gpus
+    is_full = guest is None
+    domain = RACK_GPUS if has_racks else model.node_gpus
     sizes = padded(model.sizes, guest.degree, guest.replicas) if guest else model.sizes
     forwards = 1 + model.recomputed_share + recomputed_share
     # A backward pass multiplies twice as much as a forward pass, and sends as much.

@@ -45,7 +45,9 @@ class _Stock:
     """
 
     def __init__(self, domains: Mapping[int, int], block: int, surplus: int) -> None:
-        self._domains, self._block, self._surplus = Counter(domains), block, surplus
+        self._domains = Counter(domains)
+        self._block = block
+        self._surplus = surplus
 
     def copy(self) -> _Stock:
         return _Stock(self._domains, self._block, self._surplus)
@@ -55,7 +57,9 @@ class _Stock:
 
         Each item of the result has the GPUs that some domain had, and the TP groups that it gave.
         """
-        domains, block, taken = self._domains, self._block, list[tuple[int, int]]()
+        domains = self._domains
+        block = self._block
+        taken = list[tuple[int, int]]()
         while wanted:
             if fitting := [(gpus % block, gpus) for gpus in domains if gpus % block >= degree]:
                 remainder, gpus = min(fitting)
@@ -63,7 +67,8 @@ class _Stock:
             elif self._surplus:
                 # The largest remainder is the closest to giving one more TP group.
                 remainder, gpus = max((n % block + block, n) for n in domains if n >= block)
-                alike, self._surplus = 1, self._surplus - 1
+                alike = 1
+                self._surplus = self._surplus - 1
             else:
                 break
             groups = min(wanted, remainder // degree)
@@ -81,17 +86,23 @@ class Leftovers:
     """The workers that are left for guests if `count` groups of replicas run at full TP."""
 
     def __init__(self, regrouping: Regrouping, count: int) -> None:
-        self._regrouping, self._count, self._shape = regrouping, count, regrouping.shape
+        self._regrouping = regrouping
+        self._count = count
+        self._shape = regrouping.shape
         self._together = rules_of(self._shape).replicas_together
-        locality, gpus, used = regrouping.locality, regrouping.gpus, count * regrouping.group_size
+        locality = regrouping.locality
+        gpus = regrouping.gpus
+        used = count * regrouping.group_size
         self._left = gpus.total() - used
         if locality.binds_tensor:
-            self._domains, block = locality.domains, locality.required
+            self._domains = locality.domains
+            block = locality.required
             surplus = (capacity(gpus, block) - used) // block
             self._stock = _Stock(Counter(gpus.values()), block, surplus)
         else:
             # All that is left is one remainder.
-            self._domains, self._stock = Anywhere(), _Stock({self._left: 1}, self._left + 1, 0)
+            self._domains = Anywhere()
+            self._stock = _Stock({self._left: 1}, self._left + 1, 0)
 
     def possible(self, sizes: Iterable[GuestSize]) -> list[GuestSize]:
         """Return those of the `sizes` for which there are enough workers, each on its own."""
@@ -99,8 +110,11 @@ class Leftovers:
 
     def allot(self, sizes: Sequence[GuestSize], sharing: Sharing) -> list[GuestSize]:
         """Form as many guests as possible, each of the first size for which workers are left."""
-        shape, stock, guests = self._shape, self._stock.copy(), list[GuestSize]()
-        left, stages = self._left, shape.stages
+        shape = self._shape
+        stock = self._stock.copy()
+        guests = list[GuestSize]()
+        left = self._left
+        stages = shape.stages
         for index in range(len(self._regrouping.groups) - self._count):
             if not (gpus := left):
                 break
@@ -132,11 +146,14 @@ class Leftovers:
             for replica in own
             for stage, slots in product(range(size.stages), [self._slots(replica, size.degree)])
         ]
-        whole, free, domains = self._whole, self._free, self._domains
+        whole = self._whole
+        free = self._free
+        domains = self._domains
         blocks = self._blocks(places, free)
         unused = domains.count(per_node(member.device for member in free))
         if (chosen := domains.settle(blocks, unused)) is None:
-            chosen, reserved = self._as_allotted(guests, unused), Counter[int]()
+            chosen = self._as_allotted(guests, unused)
+            reserved = Counter[int]()
             for domain, block in zip(chosen, blocks, strict=True):
                 reserved[domain] += len(block)
             whole = self._regrouping.place(self._count, reserved)
@@ -147,7 +164,8 @@ class Leftovers:
         return whole | {replica: tuple(row) for replica, row in rows}, replicas
 
     def _possible(self, sizes: Iterable[GuestSize], stock: _Stock) -> Iterator[GuestSize]:
-        stages, most = self._shape.stages, dict[int, int]()
+        stages = self._shape.stages
+        most = dict[int, int]()
         for size in sizes:
             if size.degree not in most:
                 taken = stock.copy().take(size.degree, self._together * stages)
@@ -181,7 +199,8 @@ class Leftovers:
 
     def _replicas(self, guests: Sequence[GuestSize]) -> list[tuple[int, ...]]:
         """Choose each guest's replicas. The largest guest gets those with the most survivors."""
-        before, result = self._regrouping.before, list[tuple[int, ...]]([()] * len(guests))
+        before = self._regrouping.before
+        result = list[tuple[int, ...]]([()] * len(guests))
         largest_first = sorted(range(len(guests)), key=lambda index: -guests[index].gpus)
         for index, (group, _) in zip(largest_first, self._groups, strict=False):
             fullest = sorted(group, key=lambda r: (-self._own(r), r not in before))
@@ -190,7 +209,8 @@ class Leftovers:
 
     def _slots(self, replica: int, degree: int) -> list[int]:
         """Choose a replica's `degree` TP ranks: those with most survivors, then those that ran."""
-        tensor, survivors = self._shape.tensor, self._regrouping.survivors[replica]
+        tensor = self._shape.tensor
+        survivors = self._regrouping.survivors[replica]
         present = Counter(n % tensor for n, member in enumerate(survivors) if member in self._free)
         active = {place.slot for place, _ in self._regrouping.before.get(replica, ())}
         return sorted(sorted(range(tensor), key=lambda s: (-present[s], s not in active))[:degree])
@@ -212,7 +232,8 @@ class Leftovers:
         alike: defaultdict[int, list[int]] = defaultdict(list)
         for domain in sorted(self._regrouping.gpus, key=lambda domain: (unused[domain], domain)):
             alike[self._regrouping.gpus[domain]].append(domain)
-        stock, chosen = self._stock.copy(), list[int]()
+        stock = self._stock.copy()
+        chosen = list[int]()
         for size in guests:
             for gpus, groups in stock.take(size.degree, size.replicas * size.stages):
                 domain = alike[gpus].pop()

@@ -75,7 +75,8 @@ class Locality:
         alive: Collection[int],
         survivors: Callable[[], Iterable[Assignment]] = tuple,
     ) -> None:
-        rules, hardware = shape.megatron, Hardware(shape, preferred)
+        rules = shape.megatron
+        hardware = Hardware(shape, preferred)
         assert rules is not None
         # The process groups of a command without hooks are unknown, but it never drops a rank.
         is_one_group = rules.only_restarts and rules.fewest_replicas >= shape.replicas

@@ -59,7 +59,8 @@ class Fit(NamedTuple):
 
 def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
     """Explain why the full replicas do not fit into memory, or return "" if they fit."""
-    limit, profile = shape.rules.device_memory_bytes, rules_of(shape).memory
+    limit = shape.rules.device_memory_bytes
+    profile = rules_of(shape).memory
     what = "buffers for guests" if guests else "larger optimizer shards"
     if limit and (state := whole_bytes(shape, whole, guests)) > limit:
         return f"with {what}, the full replicas need {_above_setting(state, limit)}"
@@ -67,9 +68,11 @@ def whole_memory_problem(shape: JobShape, whole: int, guests: int = 0) -> str:
         return ""
     recomputed = whole_recomputation(shape, whole, guests)
     if guests:
-        peak, usable = _peak_with(shape, whole, guests, recomputed), profile.usable
+        peak = _peak_with(shape, whole, guests, recomputed)
+        usable = profile.usable
     else:
-        peak, usable = _lowest_peak(shape, whole, recomputed), profile.total
+        peak = _lowest_peak(shape, whole, recomputed)
+        usable = profile.total
     if peak <= usable:
         return ""
     return f"with {what} and activations, the full replicas need {_above_gpu(peak, usable)}"
@@ -94,8 +97,10 @@ def _lowest_peak(shape: JobShape, whole: int, recomputed: Recomputed) -> int:
 
 def guest_memory_problem(shape: JobShape, size: GuestSize) -> str:
     """Explain why a guest of this size does not fit into memory, or return "" if it fits."""
-    rules, limit = rules_of(shape), shape.rules.device_memory_bytes
-    state, guest = guest_bytes(shape, size), f"a guest of {size.replicas} x TP{size.degree}"
+    rules = rules_of(shape)
+    limit = shape.rules.device_memory_bytes
+    state = guest_bytes(shape, size)
+    guest = f"a guest of {size.replicas} x TP{size.degree}"
     if size.stages < shape.stages:
         guest += f" x PP{size.stages}"
     if limit and state > limit:
@@ -144,7 +149,8 @@ def _fits(
 
 def whole_recomputation(shape: JobShape, whole: int, guests: int) -> Recomputed:
     """Return the least that the full replicas must recompute."""
-    profile, peak = _profile(shape), partial(_peak_with, shape, whole, guests)
+    profile = _profile(shape)
+    peak = partial(_peak_with, shape, whole, guests)
     if whole >= shape.replicas:
         return NOTHING
     if not guests and (whole >= (profile.replicas or inf) or peak(NOTHING) <= profile.total):
@@ -170,7 +176,8 @@ def _least(
 
 def _levels(shape: JobShape, size: GuestSize | None = None) -> list[Recomputed]:
     """Return what a guest, or else a full replica, may recompute, from the cheapest on."""
-    rules, model = rules_of(shape), rules_of(shape).model
+    rules = rules_of(shape)
+    model = rules_of(shape).model
     if model is None or rules.memory is None or rules.why_no_recomputation:
         return [NOTHING]
     # The schedule that overlaps the experts' communication bypasses Megatron's recomputation.
@@ -184,7 +191,8 @@ def largest_group(
     shape: JobShape, whole: int, guests: int = 0, recomputed: Recomputed = NOTHING
 ) -> int:
     """Return the largest microbatch group that fits the full replicas (`Interleaving.largest`)."""
-    groups, profile = _groups(shape, None), rules_of(shape).memory
+    groups = _groups(shape, None)
+    profile = rules_of(shape).memory
     if profile is None or not groups:
         return groups[-1] if groups else 0
     share = _share(shape, whole)
@@ -202,7 +210,8 @@ def largest_group(
 
 def largest_guest_group(shape: JobShape, size: GuestSize, recomputed: Recomputed = NOTHING) -> int:
     """Return the largest microbatch group that fits a guest (`Interleaving.largest`)."""
-    groups, profile = _groups(shape, size), rules_of(shape).memory
+    groups = _groups(shape, size)
+    profile = rules_of(shape).memory
     if profile is not None:
         peak = partial(guest_peak, shape, size, recomputed=recomputed)
         groups = groups[: bisect_right(groups, profile.usable, key=peak)]
@@ -264,7 +273,8 @@ def guest_peak(
     shape: JobShape, size: GuestSize, group: int = 0, recomputed: Recomputed = NOTHING
 ) -> int:
     """Return a guest's peak with this microbatch group, however many microbatches it runs."""
-    profile, load = _profile(shape), _load(shape, size)
+    profile = _profile(shape)
+    load = _load(shape, size)
     per_parameter = profile.other_state / sum(_load(shape).parameters)
     if (model := rules_of(shape).model) is not None:
         per_parameter += model.guest_weight_bytes + profile.trained * model.gradient_bytes
@@ -335,7 +345,8 @@ def _profile(shape: JobShape) -> MemoryProfile:
 
 def profile_of(shape: JobShape, plan: Plan, reading: MemoryReading) -> MemoryProfile:
     """Return the corrections with which the estimate for `plan` equals a full replica's reading."""
-    whole, guests = len(plan.full_tp_replicas), len(plan.guests)
+    whole = len(plan.full_tp_replicas)
+    guests = len(plan.guests)
     weights, for_training = _whole_state(shape, whole, guests)
     trained = min(1.0, max(0.0, reading.resting - weights) / for_training) if for_training else 1.0
     schedule = _fullest_schedule(shape, plan, reading.samples)
@@ -355,7 +366,9 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
 
     The peaks predict `torch.cuda.max_memory_allocated`. The shape must have a measurement.
     """
-    profile, guests, snapshots = _profile(shape), len(plan.guests), plan.snapshots
+    profile = _profile(shape)
+    guests = len(plan.guests)
+    snapshots = plan.snapshots
     assert snapshots is not None
     # A repeated step may be larger than the plan's others.
     caught_up = max([snapshots.caught_up, *(more for _, _, more in snapshots.deferred_before)])
@@ -365,7 +378,8 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
     of_whole = whole_peak(shape, len(plan.full_tp_replicas), guests, schedule) - outside
     of_guests = 0
     for guest in plan.guests:
-        size, count = size_of(shape, plan, guest), guest.microbatches
+        size = size_of(shape, plan, guest)
+        count = guest.microbatches
         group = interleaving_of(shape, size, count).group_for(count)
         peak = guest_peak(shape, size, group, guest.recomputed)
         of_guests = max(of_guests, peak - round(profile.outside) - _link_bytes(1))
@@ -382,7 +396,8 @@ def _fullest_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
 def _planned_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
     """Return how the full replicas of `plan` run a step of `samples`, even if it planned others."""
     assert plan.snapshots is not None
-    planned, size = sum(plan.batch_split), shape.micro_batch_size
+    planned = sum(plan.batch_split)
+    size = shape.micro_batch_size
     of_guests = sum(len(guest.replicas) * guest.microbatches for guest in plan.guests)
     left = samples // size * rules_of(shape).context - of_guests * min(samples, planned) / planned
     change = (samples - planned) // size - plan.snapshots.deferred

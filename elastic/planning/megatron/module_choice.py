@@ -157,8 +157,11 @@ class _Seating:
     """
 
     def __init__(self, shape: JobShape, workers: Workers, preferred: Devices) -> None:
-        rules, hardware = rules_of(shape), Hardware(shape, preferred)
-        self._shape, self._workers, self._nodes = shape, workers, per_node(workers)
+        rules = rules_of(shape)
+        hardware = Hardware(shape, preferred)
+        self._shape = shape
+        self._workers = workers
+        self._nodes = per_node(workers)
         language = _language_first(shape)[0]
         neighbors = gcd(rules.neighbors or 1, language.width * language.together)
         self._sizes = {module: module.tensor for module in rules.modules}

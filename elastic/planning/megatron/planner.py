@@ -350,14 +350,17 @@ def is_better(plan: Ranked, other: Ranked) -> bool:
 def _as_allowed(shape: JobShape, situation: Situation) -> JobShape:
     if situation.keeps_microbatch_group:
         shape = shape.with_megatron(keeps_microbatch_group=True)
-    fewest, why = situation.fewest_replicas, situation.why_not_fewer
+    fewest = situation.fewest_replicas
+    why = situation.why_not_fewer
     if fewest > rules_of(shape).fewest_replicas:
         shape = shape.with_megatron(fewest_replicas=fewest, why_not_fewer=why)
     return shape
 
 
 def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoPlan:
-    workers, previous, state = situation.admitted, situation.previous, restart.state
+    workers = situation.admitted
+    previous = situation.previous
+    state = restart.state
     shape = _as_allowed(shape, situation)
     before = previous.rows if previous else {}
     refused = rules_of(shape).why_no_guests or situation.guests_refused
@@ -367,10 +370,12 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     choice = choose_replicas(shape, staying, workers, situation.preferred, refused or paused)
     if isinstance(choice, NoPlan):
         return choice
-    rows, layout = choice.placement.rows, layout_of(shape, None, choice.placement)
+    rows = choice.placement.rows
+    layout = layout_of(shape, None, choice.placement)
     placement = tuple(chain.from_iterable(rows.values()))
     if previous is None:
-        action, words = Action.CONTINUE, explain_first_plan(layout, len(workers), shape.workers)
+        action = Action.CONTINUE
+        words = explain_first_plan(layout, len(workers), shape.workers)
     else:
         idle = len(workers) - len(placement)
         action, words = explain_change(before, rows, (), situation.preferred, shape.stages, idle)
@@ -418,7 +423,9 @@ def _snapshot_plan(
     choice: MegatronChoice,
     refused: str,
 ) -> SnapshotPlan:
-    state, fallback, agents = restart.state, restart.fallback, restart.agents
+    state = restart.state
+    fallback = restart.fallback
+    agents = restart.agents
     needed = set(nodes).union(*state.holders, *(fallback.holders if fallback else ()))
     staying = () if rules_of(shape).why_new_processes else sorted(nodes)
     usual = choice.step.whole if choice.step else Run()
@@ -460,7 +467,8 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
     """Describe the reduced-TP replicas, or why there are none, for the explanation of a plan."""
 
     def words(guest: Guest) -> str:
-        first, count = guest.replicas[0], len(guest.replicas)
+        first = guest.replicas[0]
+        count = len(guest.replicas)
         together = rules_of(shape).replicas_together
         who = f"replica {first} runs"
         if count > 1:

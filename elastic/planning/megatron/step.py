@@ -99,7 +99,8 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
     because their speed is only an estimate. Those that are not needed get none, unless
     `keeps_every_guest` is set.
     """
-    world, total = whole_runner(shape, whole, whole_fits(shape, whole, len(guests))), _total(shape)
+    world = whole_runner(shape, whole, whole_fits(shape, whole, len(guests)))
+    total = _total(shape)
     by_size = {
         size: guest_runner(shape, size, guest_fits(shape, size), whole, len(guests))
         for size in set(guests)
@@ -126,8 +127,10 @@ def plan_step(shape: JobShape, whole: int, guests: Sequence[GuestSize] = ()) -> 
 
 def batch_sizes(shape: JobShape, step: Step) -> str:
     """Describe the two batch sizes of a step that defers samples."""
-    batch, size = shape.global_batch_size, shape.micro_batch_size
-    smaller, larger = batch - step.deferred * size, batch + step.caught_up * size
+    batch = shape.global_batch_size
+    size = shape.micro_batch_size
+    smaller = batch - step.deferred * size
+    larger = batch + step.caught_up * size
     return f"steps of {smaller} or {larger} samples instead of {batch}"
 
 
@@ -146,14 +149,16 @@ def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
     """Estimate the steps of `plan` as it has split them, with the current speed of its guests."""
-    snapshots, whole = plan.snapshots, len(plan.full_tp_replicas)
+    snapshots = plan.snapshots
+    whole = len(plan.full_tp_replicas)
     assert snapshots is not None
 
     def runner(guest: Guest) -> Runner:
         fit = Fit(guest.recomputed, guest.microbatches)
         return guest_runner(shape, size_of(shape, plan, guest), [fit], whole, len(plan.guests))
 
-    runners, counts = [*map(runner, plan.guests)], [guest.microbatches for guest in plan.guests]
+    runners = [*map(runner, plan.guests)]
+    counts = [guest.microbatches for guest in plan.guests]
 
     def with_deferred(deferred: int) -> Step:
         group, recomputed = snapshots.schedule_for(-deferred)
@@ -194,7 +199,8 @@ def _timed(
     shape: JobShape, world: Runner, guests: Sequence[Runner], counts: Sequence[int], deferred: int
 ) -> Step:
     """Estimate a step in which the guests run these numbers of microbatches."""
-    healthy, shares = _healthy_time(shape), list(zip(guests, counts, strict=True))
+    healthy = _healthy_time(shape)
+    shares = list(zip(guests, counts, strict=True))
 
     def relative(run: Run) -> Run:
         return run._replace(time=run.time / healthy)
@@ -222,7 +228,8 @@ def slowed_time(
     groups: defaultdict[int, list[Row]] = defaultdict(list)
     for replica, row in rows.items():
         groups[replica // together].append(row)
-    whole, guests = list[float](), list[tuple[GuestSize, float]]()
+    whole = list[float]()
+    guests = list[tuple[GuestSize, float]]()
     for group in groups.values():
         stages = stages_in(group[0])
         size = guest_size(shape, len(group), len(group[0]) // stages, stages)
@@ -255,7 +262,8 @@ def _guest_counts(total: int, world: Runner, guests: Sequence[Runner]) -> list[i
     guest_time = _earliest(lambda time: of_guests(time) >= needed, step_time)
     most = {kind: kind.most(guest_time) for kind in kinds}
     fewer = {kind: kind.most_before(kind.run(most[kind]).time) for kind in kinds}
-    counts, surplus = [most[guest] for guest in guests], of_guests(guest_time) - needed
+    counts = [most[guest] for guest in guests]
+    surplus = of_guests(guest_time) - needed
     # Guests of one size reach each count at the same time, but not all of them need to reach it.
     for index, guest in reversed(list(enumerate(guests))):
         if (spared := guest.streams * (counts[index] - fewer[guest])) <= surplus:

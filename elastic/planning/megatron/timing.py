@@ -93,7 +93,8 @@ def guest_runner(
     shape: JobShape, size: GuestSize, fits: Iterable[Fit], whole: int, guests: int
 ) -> Runner:
     """Return the timing model of one of the `guests` beside `whole` full replicas."""
-    rules, transfers = rules_of(shape), transfer_time(shape, size, whole, guests)
+    rules = rules_of(shape)
+    transfers = transfer_time(shape, size, whole, guests)
     modes = tuple(_mode(shape, size, fit, transfers) for fit in fits)
     fewest = modes[0].interleaving.padded(1) if rules.keeps_every_guest else 0
     return Runner(size.replicas // rules.context, modes, fewest)

@@ -250,7 +250,8 @@ def _after_checkpoint(
 
 def _on_second_step(check: Check, seen: Evidence) -> Verdict:
     """Judge the snapshots by a step whose known result comes from healthy GPUs."""
-    known, dispute = check.known, check.dispute
+    known = check.known
+    dispute = check.dispute
     assert known is not None and dispute is not None
     # State that snapshots lack has had only one step to change, so only the job's noise is allowed.
     share = min(1.0, dispute.noise / NOISE_IN_SECOND_STEP)
@@ -271,7 +272,9 @@ def _on_second_step(check: Check, seen: Evidence) -> Verdict:
 
 def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Verdict:
     """Judge processes that have run the script before. In doubt, new ones repeat the step."""
-    kind, known, reentry = RecoveryKind.IN_PLACE, check.known, check.reentry
+    kind = RecoveryKind.IN_PLACE
+    known = check.known
+    reentry = check.reentry
     assert reentry is not None
     if seen.defect:
         return Verdict(kind, Outcome.RETRIED, seen.defect)
@@ -281,7 +284,8 @@ def _in_place(check: Check, seen: Evidence, covered: tuple[Reentry, ...]) -> Ver
     is_blurred = check.has_other_layout and (seen.why_other_masks or seen.why_other_data)
     tolerance = OTHER_MASKS if is_blurred else _in_place_tolerance(check, seen)
     if _distance(known, seen.result, tolerance) > 1:
-        outcome, reason = Outcome.RETRIED, _comparison(known, seen.result)
+        outcome = Outcome.RETRIED
+        reason = _comparison(known, seen.result)
     elif check.is_known_unproven:
         why = "but the processes that computed it before had not been checked either"
         return Verdict(kind, Outcome.POSTPONED, f"{reason}, {why}", None, covered)

@@ -16,7 +16,8 @@ from everstep.trainer.config.families.family import (
 
 
 def _deepseek(keys: Keys, ours: Ours) -> Ours:
-    first, step = keys.take("first_k_dense_replace"), keys.pop("moe_layer_freq", 1)
+    first = keys.take("first_k_dense_replace")
+    step = keys.pop("moe_layer_freq", 1)
     found = experts(keys, ours, lambda n: n >= first and n % step == 0)
     keys.choice("rope_interleave", True)
     keys.pop("qk_head_dim", None)  # the sum of two others

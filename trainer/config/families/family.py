@@ -163,7 +163,8 @@ def partial_rotary(keys: Keys, default: float = 1.0) -> Ours:
 
 def window_keys(ours: Ours) -> Theirs:
     """Return the config.json keys for sliding windows. This is the inverse of `windows`."""
-    kinds, size = ("full_attention", "sliding_attention"), ours["window_size"]
+    kinds = ("full_attention", "sliding_attention")
+    size = ours["window_size"]
     return {
         "sliding_window": size[0] + 1 if size else None,
         "layer_types": [kinds[slides] for slides in ours["window_attn_skip_freq"]],

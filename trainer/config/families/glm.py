@@ -24,7 +24,8 @@ def _glm4_moe(keys: Keys, ours: Ours) -> Ours:
     keys.choice("norm_topk_prob", found["moe_router_topk"] != 1)
     # The multi-token prediction weights are not read, and a random head would harm the rest.
     keys.take("num_nextn_predict_layers", "num_mtp_layers", default=None)
-    groups, allowed = keys.take("n_group", default=1), keys.take("topk_group", default=1)
+    groups = keys.take("n_group", default=1)
+    allowed = keys.take("topk_group", default=1)
     if groups != allowed:
         found |= {
             "moe_router_num_groups": groups,

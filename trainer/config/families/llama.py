@@ -42,7 +42,8 @@ def one_chunk(keys: Keys) -> float:
 
 
 def _llama4(keys: Keys, ours: Ours) -> Ours:
-    layers, step = range(ours["num_layers"]), keys.pop("interleave_moe_layer_step", 1)
+    layers = range(ours["num_layers"])
+    step = keys.pop("interleave_moe_layer_step", 1)
     sparse = set(keys.take("moe_layers", default=layers[step - 1 :: step]))
     interval = keys.pop("no_rope_layer_interval", 4)
     rotates = keys.pop("no_rope_layers", None) or [(n + 1) % interval for n in layers]

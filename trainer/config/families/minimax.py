@@ -40,7 +40,8 @@ def _minimax_m2(keys: Keys, ours: Ours) -> Ours:
     # These describe modules that transformers does not build.
     keys.take("use_mtp", "num_mtp_modules", "mtp_transformer_layers", default=None)
     keys.take("mlp_intermediate_size", "shared_moe_mode", default=None)
-    found, channels = experts(keys, ours), ours["kv_channels"]
+    found = experts(keys, ours)
+    channels = ours["kv_channels"]
     if found["moe_router_topk"] == 1:
         raise ModelRefused(
             "config.json has num_experts_per_tok 1, but megatron-core does not normalize the score "

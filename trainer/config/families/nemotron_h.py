@@ -82,7 +82,8 @@ def _mamba(keys: Keys) -> Ours:
 
 def _experts(keys: Keys, are_used: bool) -> Ours:
     latent = keys.pop("moe_latent_size", None)
-    groups, allowed = keys.take("n_group", default=1), keys.take("topk_group", default=1)
+    groups = keys.take("n_group", default=1)
+    allowed = keys.take("topk_group", default=1)
     if not are_used:
         keys.take(*_OF_EXPERTS.values(), "n_shared_experts", "norm_topk_prob", default=None)
         return {}
@@ -130,10 +131,8 @@ def _keys(ours: Ours, theirs: Theirs) -> Theirs:
 def _packed(ours: Ours) -> Mapping[str, Packed]:
     """Return the layouts of Mamba's fused parameters. in_proj has the blocks z, x, B, C and dt."""
     heads = ours["mamba_num_heads"]
-    inner, state = (
-        heads * ours["mamba_head_dim"],
-        ours["mamba_num_groups"] * ours["mamba_state_dim"],
-    )
+    inner = heads * ours["mamba_head_dim"]
+    state = ours["mamba_num_groups"] * ours["mamba_state_dim"]
     return {
         "in_proj": Packed(["in_proj"] * 5, (inner, inner, state, state, heads)),
         "conv1d": Packed(["conv1d"] * 3, (inner, state, state)),

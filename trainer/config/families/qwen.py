@@ -18,7 +18,8 @@ from everstep.trainer.config.families.family import (
 
 
 def _qwen(keys: Keys, ours: Ours) -> Ours:
-    is_on, first = keys.pop("use_sliding_window", False), keys.pop("max_window_layers", 28)
+    is_on = keys.pop("use_sliding_window", False)
+    first = keys.pop("max_window_layers", 28)
     return windows(keys, ours, lambda n: is_on and n >= first)
 
 
@@ -34,7 +35,8 @@ def _qwen3(keys: Keys, ours: Ours) -> Ours:
 def qwen_experts(keys: Keys, ours: Ours) -> Ours:
     """Translate the config.json keys of Qwen's experts, and of any shared expert, into settings."""
     keys.choice("use_sliding_window", False)
-    step, dense = keys.pop("decoder_sparse_step", 1), set(keys.take("mlp_only_layers", default=()))
+    step = keys.pop("decoder_sparse_step", 1)
+    dense = set(keys.take("mlp_only_layers", default=()))
     found = experts(keys, ours, lambda n: n not in dense and (n + 1) % step == 0)
     if shared := keys.pop("shared_expert_intermediate_size", 0):
         found |= {"moe_shared_expert_intermediate_size": shared, "moe_shared_expert_gate": True}

@@ -31,7 +31,8 @@ _KINDS: Final = ("full_attention", "linear_attention")
 
 
 def _dense(keys: Keys, ours: Ours) -> Ours:
-    interval, kinds = keys.take("full_attention_interval", default=4), keys.pop("layer_types", None)
+    interval = keys.take("full_attention_interval", default=4)
+    kinds = keys.pop("layer_types", None)
     layers = [
         kinds[n] if n < len(kinds or ()) else _KINDS[(n + 1) % interval != 0]
         for n in range(ours["num_layers"])

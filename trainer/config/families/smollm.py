@@ -9,7 +9,8 @@ from everstep.trainer.config.families.llama import LLAMA
 
 
 def _smollm3(keys: Keys, ours: Ours) -> Ours:
-    layers, every = range(ours["num_layers"]), keys.take("no_rope_layer_interval", default=4)
+    layers = range(ours["num_layers"])
+    every = keys.take("no_rope_layer_interval", default=4)
     given = keys.take("no_rope_layers", default=())
     skips = [int(not (given[n] if n < len(given) else (n + 1) % every)) for n in layers]
     slides = keys.pop("use_sliding_window", False)

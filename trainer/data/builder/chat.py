@@ -49,7 +49,8 @@ class Template(msgspec.Struct, frozen=True):
 
 def read_template(tokenizer: str, file: str | None) -> Template:
     """Read the chat template in `file`, or else that of the tokenizer hf:NAME. Raises DataError."""
-    name, settings = tokenizer.removeprefix("hf:"), dict[str, Any]()
+    name = tokenizer.removeprefix("hf:")
+    settings = dict[str, Any]()
     try:
         for file_name in ("special_tokens_map.json", "tokenizer_config.json"):
             if found := tokenizer_file(name, file_name):
@@ -153,7 +154,8 @@ class Chat:
         Most templates expect the arguments as an object, and some expect OpenAI's form, which has
         a string of JSON and a content of null.
         """
-        parsed, openai = list(messages), list(messages)
+        parsed = list(messages)
+        openai = list(messages)
         for index, message in enumerate(messages):
             if calls := message.get("tool_calls"):
                 parsed[index] = message | {"tool_calls": list(map(with_parsed_arguments, calls))}
@@ -180,7 +182,8 @@ class Chat:
         for index, message in enumerate(messages):
             if not (calls := message.get("tool_calls")):
                 continue
-            fewer, is_ignored = list(messages), False
+            fewer = list(messages)
+            is_ignored = False
             fewer[index] = message | {"tool_calls": calls[:-1], "function_call": None}
             # A template that fails without the call does read it.
             with suppress(Exception):
@@ -199,7 +202,8 @@ class Chat:
         def rendered(count: int, prompts: bool = False) -> str:
             return self._render(messages[:count], options | {"add_generation_prompt": prompts})
 
-        whole, answers = rendered(len(messages)), []
+        whole = rendered(len(messages))
+        answers = []
         for number, message in enumerate(messages[1:], start=2):
             if message["role"] != "assistant" or not message["weight"]:
                 continue

@@ -91,14 +91,16 @@ def build_set(
             kind = "is a directory. Name the files in it" if path.is_dir() else "does not exist"
             raise DataError(f"{path} {kind}.")
     rules = msgspec.structs.replace(rules, tokenizer=tokenizer_name(rules.tokenizer))
-    name, tokenizer = absolute_name(rules.tokenizer), open_tokenizer(rules.tokenizer, rules.end)
+    name = absolute_name(rules.tokenizer)
+    tokenizer = open_tokenizer(rules.tokenizer, rules.end)
     if rules.append_end and tokenizer.end_of_document is None:
         raise DataError(f"{rules.tokenizer} has no end-of-document token. Name one with --eod.")
     if texts := {path.resolve() for path in paths} & {path.resolve() for path in _files(prefix)}:
         raise DataError(
             f"{texts.pop()} is an input file, and would be overwritten. Choose another --out."
         )
-    rules, folder = _resolved(rules, paths), Path(f"{prefix}.parts")
+    rules = _resolved(rules, paths)
+    folder = Path(f"{prefix}.parts")
     parts = plan_parts(paths, rules.kind)
     tokenizer_digest = f"{digest_of(rules.tokenizer)} {tokenizer.end_of_document}"
     made_of = [_made_of(part, rules, tokenizer_digest) for part in parts]

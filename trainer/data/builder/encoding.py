@@ -32,7 +32,8 @@ def encoded(texts: Iterable[Document], tokenizer: Tokenizer) -> Iterator[Iterabl
             text = iter([text[start : start + PIECE] for start in range(0, len(text), PIECE)])
         if size >= PIECE or not isinstance(text, str):
             yield from ([ids] for ids in tokenizer.encode(waiting))
-            waiting, size = [], 0
+            waiting = []
+            size = 0
         if isinstance(text, str):
             waiting.append(text)
             size += len(text) + CONTEXT
@@ -44,7 +45,8 @@ def encoded(texts: Iterable[Document], tokenizer: Tokenizer) -> Iterator[Iterabl
 
 
 def _in_pieces(pieces: Iterable[str], tokenizer: Tokenizer) -> Iterator[Sequence[int]]:
-    text, known = "", 0
+    text = ""
+    known = 0
     for piece in pieces:
         start = max(len(text), 2 * CONTEXT)
         text += piece
@@ -53,6 +55,7 @@ def _in_pieces(pieces: Iterable[str], tokenizer: Tokenizer) -> Iterator[Sequence
             before, both = tokenizer.encode([around[:CONTEXT], around])
             if list(both[: len(before)]) == list(before):
                 yield tokenizer.encode([text[: end.start()]])[0][known:]
-                text, known = text[end.start() - CONTEXT :], len(before)
+                text = text[end.start() - CONTEXT :]
+                known = len(before)
                 break
     yield tokenizer.encode([text])[0][known:]

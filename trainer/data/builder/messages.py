@@ -33,7 +33,8 @@ def chat_of(record: dict[str, Any], key: str) -> tuple[list[Any], Any, Any]:
     The key MESSAGES stands for any of the usual formats.
     """
     fields = _fields(record, RECORD_KEYS)
-    tools, system = fields.get("tools"), fields.get("system")
+    tools = fields.get("tools")
+    system = fields.get("system")
     if key == MESSAGES:
         key = next((name for name in LIST_KEYS if name in fields), key)
         if key not in fields and "prompt" in fields and "completion" in fields:

@@ -89,7 +89,8 @@ def plan_parts(paths: Sequence[Path], kind: str | None = None) -> list[tuple[Sli
             size += waiting[-1].stop - start
             if size >= PART_BYTES:
                 parts.append(tuple(waiting))
-                waiting, size = [], 0
+                waiting = []
+                size = 0
     return [*parts, tuple(waiting)] if waiting else parts
 
 
@@ -103,7 +104,8 @@ class Texts:
 
     def __init__(self, slices: Sequence[Slice], rules: Rules) -> None:
         self.broken = self.dropped = self.cut = self.cut_tokens = 0
-        self._slices, self._rules = slices, rules
+        self._slices = slices
+        self._rules = rules
 
     def __iter__(self) -> Iterator[Document]:
         return (record for _, record in self._records() if not isinstance(record, Conversation))
@@ -117,7 +119,8 @@ class Texts:
             if isinstance(found := chat.encode(conversation), Broken):
                 self._skip(found, path)
                 continue
-            ids, marks = [*found[0], *end], np.append(found[1], found[1][-1:].repeat(len(end)))
+            ids = [*found[0], *end]
+            marks = np.append(found[1], found[1][-1:].repeat(len(end)))
             # The last token of a sample is only a label.
             capacity = len(ids) if rules.seq_length is None else rules.seq_length + 1
             if len(ids) <= capacity:

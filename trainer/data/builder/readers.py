@@ -108,7 +108,8 @@ def field_of(path: Path, kind: str | None, key: str) -> Field:
 
     With the default key, conversations are also found in any format that `chat_of` knows.
     """
-    best, records = Field(key), FIRST_RECORDS
+    best = Field(key)
+    records = FIRST_RECORDS
     for field in (best, Field(key, True), Field(MESSAGES if key == "text" else key, True)):
         # The build reports what is wrong with the file.
         with suppress(DataError):
@@ -117,7 +118,8 @@ def field_of(path: Path, kind: str | None, key: str) -> Field:
             found = islice(documents(source, field, 0, path.stat().st_size), records)
             for number, record in enumerate(found):
                 if record and not isinstance(record, Broken):
-                    best, records = field, number
+                    best = field
+                    records = number
                     break
     return best
 
@@ -125,11 +127,14 @@ def field_of(path: Path, kind: str | None, key: str) -> Field:
 def _whole(source: InputFile) -> Document | Broken:
     if source.kind != "text":
         return Broken(f"which is {KINDS[source.kind]}, is not text")
-    lines, count, piece = 1, 0, ""
+    lines = 1
+    count = 0
+    piece = ""
     for piece in _pieces(source):
         if found := NO_TEXT.search(piece):
             return _no_text(lines + piece.count("\n", 0, found.start()), found[0])
-        lines, count = lines + piece.count("\n"), count + 1
+        lines = lines + piece.count("\n")
+        count = count + 1
     return _pieces(source) if count > 1 else piece
 
 

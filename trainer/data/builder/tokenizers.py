@@ -204,7 +204,8 @@ class Ranks:
         self.ranks, last = ranks, max(ranks.values())
         end, words = PUBLISHED.get(len(ranks), (last, WORDS))
         if end in ranks.values():
-            end, words = last + 1, WORDS
+            end = last + 1
+            words = WORDS
         self.words = words
         self.end_of_document: int | None = end
         self.vocabulary = max(last, end) + 1

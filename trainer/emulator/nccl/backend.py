@@ -77,11 +77,15 @@ class ProcessGroupNCCL:
             self._timeout = DEFAULT_TIMEOUT
 
     def __init__(self, store: dist.Store, rank: int, size: int, options: Options) -> None:
-        self._store, self._rank, self._size, self.options = store, rank, size, options
+        self._store = store
+        self._rank = rank
+        self._size = size
+        self.options = options
         self._make = Operations(rank, size)
         self._communicators: dict[tuple[int, ...] | None, Communicator] = {}
         self._batch: list[Operation] | None = None
-        self._collectives, self.uid = 0, next(_UIDS)
+        self._collectives = 0
+        self.uid = next(_UIDS)
         self._is_aborted = self._has_timed_out = False
         self._deadlines: list[float] = []
         self._has_watchdog = os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") != "0"
@@ -149,7 +153,8 @@ class ProcessGroupNCCL:
     def reduce_scatter_tensor_coalesced(
         self, outputs: list[Tensor], inputs: list[Tensor], opts: Any
     ) -> Work | None:
-        pairs, op = zip(outputs, inputs, strict=True), opts.reduceOp
+        pairs = zip(outputs, inputs, strict=True)
+        op = opts.reduceOp
         return self._launch([self._make.reduce_scatter(to, [each], op) for to, each in pairs], opts)
 
     def alltoall(
@@ -193,7 +198,8 @@ class ProcessGroupNCCL:
 
     def _end_coalescing(self) -> Work | None:
         _OPEN.depth -= 1
-        batch, self._batch = self._batch, None
+        batch = self._batch
+        self._batch = None
         return self._launch(batch or [], None)
 
     def shrink(self, ranks_to_exclude: Sequence[int]) -> ProcessGroupNCCL:
@@ -271,7 +277,8 @@ class ProcessGroupNCCL:
         if ranks not in self._communicators:
             members = ranks or range(self._size)
             store = dist.PrefixStore(str(ranks), self._store)
-            rank, blocking = members.index(self._rank), self.options.config.blocking
+            rank = members.index(self._rank)
+            blocking = self.options.config.blocking
             self._communicators[ranks] = Communicator(store, rank, len(members), blocking=blocking)
         # It is asked afterwards, as another thread may abort the group at any moment.
         if self._is_aborted:

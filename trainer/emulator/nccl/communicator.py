@@ -51,11 +51,9 @@ class Work:
     ) -> None:
         # As in torch, outputs live as long as their Work. Transformer Engine relies on it.
         self._outputs = outputs
-        self._device, self._end, self._blocks_host = (
-            stream.device,
-            stream.record_event(),
-            blocks_host,
-        )
+        self._device = stream.device
+        self._end = stream.record_event()
+        self._blocks_host = blocks_host
 
     def wait(self, timeout: object = None) -> bool:
         torch.cuda.current_stream(self._device).wait_event(self._end)
@@ -72,7 +70,10 @@ class Communicator:
     """It connects through `store`, to the other ranks of its `size`, in its first `launch`."""
 
     def __init__(self, store: Store, rank: int, size: int, *, blocking: bool) -> None:
-        self.rank, self._size, self._store, self._blocking = rank, size, store, blocking
+        self.rank = rank
+        self._size = size
+        self._store = store
+        self._blocking = blocking
         self._links = Links(rank, size)
         self._stream: Stream | None = None
         self._thread: threading.Thread | None = None

@@ -56,7 +56,8 @@ class Links:
     """Its methods raise ConnectionError if a peer is gone, and Interrupted after `interrupt`."""
 
     def __init__(self, rank: int, size: int) -> None:
-        self._rank, self._size = rank, size
+        self._rank = rank
+        self._size = size
         self._outgoing: dict[Key, socket.socket] = {}
         self._incoming: dict[Key, socket.socket] = {}
         self._unclaimed: dict[Key, socket.socket] = {}

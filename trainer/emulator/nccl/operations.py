@@ -87,7 +87,8 @@ class Operations:
 
     def reduce(self, tensor: Tensor, op: Any, root: int) -> Operation:
         data = bytes_of(tensor)
-        sends, receives = [(root, data)], self._all(data) if self.rank == root else []
+        sends = [(root, data)]
+        receives = self._all(data) if self.rank == root else []
         reduction = _reduction(op, tensor, range(root + 1, root + 2))
         return _operation("reduce", "ring", [], [tensor], sends, receives, reduction)
 
@@ -101,7 +102,8 @@ class Operations:
     def all_gather(self, outputs: Sequence[Tensor], given: Tensor) -> Operation:
         """`outputs` has one tensor for all ranks, or one for each."""
         _check_sizes("all_gather", outputs, given, self.size)
-        sends, receives = self._all(bytes_of(given)), self._pieces(outputs)
+        sends = self._all(bytes_of(given))
+        receives = self._pieces(outputs)
         own = self.rank * given.nbytes
         if len(outputs) == 1 and outputs[0].data_ptr() + own == given.data_ptr():
             # In place, NCCL leaves this rank's part alone, so other streams may read it meanwhile.
@@ -112,7 +114,8 @@ class Operations:
     def reduce_scatter(self, output: Tensor, given: Sequence[Tensor], op: Any) -> Operation:
         """`given` has one tensor for all ranks, or one for each."""
         _check_sizes("reduce_scatter", given, output, self.size)
-        sends, receives = self._pieces(given), self._all(bytes_of(output))
+        sends = self._pieces(given)
+        receives = self._all(bytes_of(output))
         reduction = _reduction(op, output, range(self.rank + 1, self.rank + 2))
         return _operation("reduce_scatter", "ring", given, [output], sends, receives, reduction)
 
@@ -123,15 +126,18 @@ class Operations:
         output_rows: Sequence[int] = (),
         given_rows: Sequence[int] = (),
     ) -> Operation:
-        sends, receives = self._pieces(given, given_rows), self._pieces(outputs, output_rows)
+        sends = self._pieces(given, given_rows)
+        receives = self._pieces(outputs, output_rows)
         return _operation("all_to_all", "p2p", given, outputs, sends, receives)
 
     def gather(self, outputs: Sequence[Tensor], given: Tensor, root: int) -> Operation:
-        sends, receives = [(root, bytes_of(given))], self._pieces(outputs) if outputs else []
+        sends = [(root, bytes_of(given))]
+        receives = self._pieces(outputs) if outputs else []
         return _operation("gather", "p2p", [given], outputs, sends, receives)
 
     def scatter(self, output: Tensor, given: Sequence[Tensor], root: int) -> Operation:
-        sends, receives = self._pieces(given) if given else [], [(root, bytes_of(output))]
+        sends = self._pieces(given) if given else []
+        receives = [(root, bytes_of(output))]
         return _operation("scatter", "p2p", given, [output], sends, receives)
 
     def send(self, tensor: Tensor, peer: int) -> Operation:
@@ -148,7 +154,8 @@ class Operations:
         if len(tensors) == self.size and not rows:
             return list(enumerate(map(bytes_of, tensors)))
         (tensor,) = tensors
-        data, pieces = bytes_of(tensor), []
+        data = bytes_of(tensor)
+        pieces = []
         if sum(rows) != len(tensor) if rows else tensor.numel() % self.size:
             raise RuntimeError(f"{list(tensor.shape)} cannot be split into {rows or self.size}")
         rows = rows or [1] * self.size

@@ -67,7 +67,8 @@ def with_first_save(
     is_new_command: bool,
 ) -> Sections | None:
     """Return the settings with `first` as --save, or None unless the script alone changed it."""
-    now, given = _save_in(read), given_save(script)
+    now = _save_in(read)
+    given = given_save(script)
     if now in ("", first, given) or not Path(first).is_absolute():
         return None
     appends = bool(given) and now.startswith(given)

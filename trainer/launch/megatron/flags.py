@@ -77,7 +77,8 @@ def read_flags(script: Script, *folders: str) -> Flags:
 
     The script sees `folders` as if they existed.
     """
-    wrapper, notes = list[str](), []
+    wrapper = list[str]()
+    notes = []
     if script.wrapper and python_prefix((*script.wrapper, sys.executable)):
         variables = map("=".join, variables_for_reading(script.world_size).items())
         wrapper = ["env", *variables, *script.wrapper]
@@ -160,7 +161,8 @@ def check_against_flags(config: RunConfig, script: Script, flags: Flags) -> None
     if problems := list(disagreements(config, meant)):
         raise ModelRefused("\n".join(problems))
     # Job files of earlier versions lack this setting, and must still start.
-    given, needed = config.megatron.neighbors, meant.megatron.neighbors
+    given = config.megatron.neighbors
+    needed = meant.megatron.neighbors
     if needed and (not given or given % needed):
         print(
             f"WARNING: The script's DeepEP, HybridEP or Userbuffers needs NVLink among every "

@@ -60,7 +60,8 @@ class History:
                 case UpdateAppliedEntry():
                     self.update = {"id": entry.id, "settings": entry.settings}
                 case RestartEntry():
-                    self.update, self.has_rolled_back = entry.update or None, False
+                    self.update = entry.update or None
+                    self.has_rolled_back = False
                     earlier_starts = len(starts)
                 case FinishEntry(unconfirmed=True):
                     del starts[earlier_starts:]
@@ -78,7 +79,8 @@ class History:
         self._discarded_steps = tuple((entry.generation, entry.step) for entry in rollbacks)
         self._corrupt = CorruptSteps(journaled)
         record = read_record(save) if save else Record()
-        self.skips, self.unfinished = record.skips(journaled), record.unfinished(journaled)
+        self.skips = record.skips(journaled)
+        self.unfinished = record.unfinished(journaled)
         self._cleared_for = min(record.generation, self.generation + 1)
         """Rollbacks before this generation have moved their checkpoints away. If `save` has one of
         the same iteration, it was saved since, perhaps under torchrun."""

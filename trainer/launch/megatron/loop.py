@@ -100,7 +100,8 @@ class MegatronLoop(Loop[MegatronStart]):
         self, faults: tuple[Fault, ...], run_dir: Path, role: Role, found: MegatronStart | None
     ) -> tuple[Prepared, list[str]]:
         """Build the run without opening the data or the model, which the ranks do themselves."""
-        config, found = self.config, found or MegatronStart()
+        config = self.config
+        found = found or MegatronStart()
         code = self._code(role)
         # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
         if config.cluster.devices_per_node > 1:
@@ -167,7 +168,8 @@ class MegatronLoop(Loop[MegatronStart]):
         config = self.config
         yield str(obstacles_of(config).protection)
         yield how_ranks_recover(config.megatron)
-        shape, devices = job_shape(config), cluster_devices(config)
+        shape = job_shape(config)
+        devices = cluster_devices(config)
         yield after_a_loss(shape, devices, config.checkpoint.is_on)
         if warning := memory_warning(shape, devices):
             yield warning
@@ -227,7 +229,8 @@ class MegatronLoop(Loop[MegatronStart]):
 
     def fault_prerequisites(self, replicas: int, dispensable: list[int]) -> dict[str, bool]:
         """Count the snapshots as the second copy of the state."""
-        parallel, megatron = self.config.parallel, self.config.megatron
+        parallel = self.config.parallel
+        megatron = self.config.megatron
         # A NaN spreads to all GPUs of its replica.
         is_alone = parallel.tensor * parallel.pipeline * megatron.replicas_together == 1
         return {

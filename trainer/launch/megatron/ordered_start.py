@@ -37,7 +37,9 @@ def as_ordered(
     `tracked` starts from the tracker's checkpoint, and `latest` from any newer non-persistent one.
     The run began after iteration `first`.
     """
-    found, save, notes = latest, tracked.save, list(tracked.notes)
+    found = latest
+    save = tracked.save
+    notes = list(tracked.notes)
     if order.tracker_was:
         found = tracked
         _check_exists(save, found.saved or 0, f"{save}/{TRACKER}")
@@ -63,7 +65,8 @@ def _with_new_flags(
     found: MegatronStart, changes: str, config: RunConfig, first: int
 ) -> MegatronStart:
     """Return the start that changed flags select in a run with saved state. Raises NotResumable."""
-    load, save = config.megatron.load, found.save
+    load = config.megatron.load
+    save = found.save
     changed = f"The loading flags have changed ({changes})"
     is_from_save = is_same_folder(load.folder, save)
     if load.folder and load.step:
@@ -74,9 +77,11 @@ def _with_new_flags(
             f"in {save}. Keep --load, and choose another --save and --run-dir."
         )
     if is_from_save and load.step:
-        iteration, source = load.step, save
+        iteration = load.step
+        source = save
     elif is_from_save and found.checkpoint:
-        iteration, source = found.iteration, found.source
+        iteration = found.iteration
+        source = found.source
     else:
         iteration, source = as_flags_say(config.megatron)
     if not source and is_from_save:
@@ -108,7 +113,9 @@ def _check_exists(folder: str, iteration: int, named_by: str) -> None:
 
 def as_ordered_before(found: MegatronStart, last: LastLoad, config: RunConfig) -> MegatronStart:
     """Return the start of a job that ended before it had saved the result of changed flags."""
-    load, iteration, source = config.megatron.load, last.iteration, found.save
+    load = config.megatron.load
+    iteration = last.iteration
+    source = found.save
     if not is_same_folder(load.folder, found.save):
         iteration, source = as_flags_say(config.megatron)
     if not source:
@@ -123,7 +130,8 @@ def check_is_requeue(
     found: MegatronStart, last: LastLoad, history: History, config: RunConfig, run_dir: Path
 ) -> None:
     """Raise NotResumable if a start that ignores --ckpt-step may be meant as another attempt."""
-    load, script = config.megatron.load, config.script
+    load = config.megatron.load
+    script = config.script
     if load.step in (None, found.iteration) or last.options is None or found.earlier is None:
         return
     # The record may be from before or after an update. Repeating a command is never refused.

@@ -124,7 +124,8 @@ def _start(config: RunConfig, run_dir: Path, earlier: EarlierRun | None) -> Mega
         found = replace(found, iteration=iteration, source=source)
     repeated = last if order.is_repeated and not order.tracker_was else None
     # What the run has saved is compared with what it loaded, whatever has become of --load since.
-    latest, is_from_save = found, is_same_folder(load.folder, save)
+    latest = found
+    is_from_save = is_same_folder(load.folder, save)
     if repeated and (saved or not is_from_save):
         latest = replace(found, iteration=repeated.iteration, checkpoint=None, is_ordered=True)
     elif is_own and not (found.checkpoint or is_from_save):
@@ -231,7 +232,8 @@ def _newest_whole(save: str, among: list[int]) -> int | None:
 
 def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path) -> None:
     """Raise an error if a job that starts as its flags say would give up what the run has saved."""
-    earlier, save = found.earlier, found.save
+    earlier = found.earlier
+    save = found.save
     if found.is_own_save:
         if not found.iteration and (earlier is None or earlier.has_saved):
             raise NotResumable(f"All checkpoints in {save} may have corrupt weights. {ANEW}")
@@ -260,7 +262,8 @@ def _check_nothing_is_lost(found: MegatronStart, history: History, run_dir: Path
 
 def _unused_flags(config: RunConfig, last: LastLoad | None) -> Iterator[str]:
     """Yield a note about the flags that torchrun would apply again, and a requeue does not."""
-    flags, paths = _flags_of(config), ("--load", "--pretrained-checkpoint")
+    flags = _flags_of(config)
+    paths = ("--load", "--pretrained-checkpoint")
     for name in paths:
         path = flags.get(name, SAVE)
         if path != SAVE and (last is None or path != last.flags.get(name)):
@@ -356,7 +359,8 @@ def _resumed(
     `saved` is the iteration in Megatron's tracker file. That checkpoint is skipped if a rollback
     has abandoned it.
     """
-    found, sound = replace(found, is_own_save=True), [saved]
+    found = replace(found, is_own_save=True)
+    sound = [saved]
     if history.is_corrupt(saved):
         note = (
             f"The checkpoint of iteration {saved} is not loaded, because a rollback has "
@@ -379,7 +383,8 @@ def _resumed(
 
 def start_problems(found: MegatronStart, config: RunConfig, run_dir: Path) -> Iterator[str]:
     """Yield the reasons why the job cannot start with this run directory and --save."""
-    earlier, load = found.earlier, config.megatron.load.folder
+    earlier = found.earlier
+    load = config.megatron.load.folder
     if earlier is not None and earlier.job not in (None, config.job):
         yield (
             f"{run_dir} has a run of job {earlier.job}, but this is job {config.job}. Choose "

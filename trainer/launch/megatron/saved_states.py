@@ -15,7 +15,9 @@ class SavedStates:
     """A run's checkpoints and snapshots in `save`, which may be "". Methods may raise OSError."""
 
     def __init__(self, save: str, load: LoadConfig, history: History) -> None:
-        self._save, self._load, self._history = save, load, history
+        self._save = save
+        self._load = load
+        self._history = history
 
     def newest(self) -> int:
         """Return the highest iteration that has been saved, or 0."""
@@ -23,7 +25,8 @@ class SavedStates:
 
     def newest_up_to(self, wanted: int) -> int:
         """Return the iteration to resume from, to keep at most `wanted`. Raises ValueError."""
-        snapshots, checkpoints = self._snapshots(), self.checkpoints()
+        snapshots = self._snapshots()
+        checkpoints = self.checkpoints()
         for iteration in sorted({*snapshots, *checkpoints}, reverse=True):
             if iteration <= wanted:
                 if iteration in snapshots or looks_whole(checkpoints[iteration]):
@@ -48,7 +51,8 @@ class SavedStates:
 
     def beginning(self) -> int | None:
         """Return the iteration of the run's first start, unless it loaded that from --save."""
-        load, first = self._load, self._history.first_iteration
+        load = self._load
+        first = self._history.first_iteration
         is_from_save = is_same_folder(load.folder, self._save) and (first or load.finetune)
         return None if is_from_save else first
 

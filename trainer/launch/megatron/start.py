@@ -144,14 +144,16 @@ class NothingSaved(OSError):
 def as_flags_say(megatron: MegatronConfig) -> tuple[int, str]:
     """Return the starting iteration and the checkpoint directory that Megatron's flags select."""
     load = megatron.load
-    source, latest = load.folder or "", latest_iteration(load.folder) if load.folder else None
+    source = load.folder or ""
+    latest = latest_iteration(load.folder) if load.folder else None
     if latest is None and load.pretrained:
         return load.iteration or 0, load.pretrained
     latest = load.step if load.step and source else latest
     other = latest_iteration(load.non_persistent) if source and load.non_persistent else None
     # Megatron-LM prefers a newer non-persistent checkpoint even to --ckpt-step.
     if other is not None and other >= (latest or 0) and not (megatron.bridge and load.step):
-        source, latest = load.non_persistent or "", other
+        source = load.non_persistent or ""
+        latest = other
     if latest is None:
         return 0, ""
     if load.iteration is not None:

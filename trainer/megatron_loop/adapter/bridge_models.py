@@ -46,7 +46,8 @@ class Mappings:
 
     def __init__(self, config: Mapping[str, Any]) -> None:
         auto = _bridge_of(config)
-        self._bridge, self._hf_config = auto._model_bridge, auto.hf_pretrained
+        self._bridge = auto._model_bridge
+        self._hf_config = auto.hf_pretrained
         self._config = _provider_of(auto)
         self._config.finalize()
         with _one_rank():
@@ -92,7 +93,8 @@ class Mappings:
 
         # A mapping asks the module for its configuration, its weight, and how that is sharded.
         module: Any = nn.Module()
-        module.config, module.tensor_model_parallel = self._config, False
+        module.config = self._config
+        module.tensor_model_parallel = False
         for attribute in ("weight", name.rpartition(".")[2].rstrip("0123456789")):
             setattr(module, attribute, nn.Parameter(values, requires_grad=False))
         mapping = self._registry.megatron_to_hf_lookup(name)
@@ -107,7 +109,8 @@ def _one_rank() -> AbstractContextManager[Any]:
 
 
 def _bridge_of(config: Mapping[str, Any]) -> Any:
-    kind, classes = config.get("model_type"), config.get("architectures") or ()
+    kind = config.get("model_type")
+    classes = config.get("architectures") or ()
     if not has_bridge():
         raise ModelRefused(
             f"This {kind} model needs Megatron Bridge, which is not installed here. Run this "
@@ -131,5 +134,7 @@ def _provider_of(bridge: Any) -> Any:
     found = bridge.to_megatron_provider(load_weights=False)
     for name, value in {**FOR_GPUS, **dict.fromkeys(_FAST_PATHS, False)}.items():
         setattr(found, name, value)
-    found.params_dtype, found.bf16, found.fp16 = torch.float32, False, False
+    found.params_dtype = torch.float32
+    found.bf16 = False
+    found.fp16 = False
     return found

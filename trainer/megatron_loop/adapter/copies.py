@@ -102,7 +102,8 @@ def _as(function: Any, role: str, home: dict[str, Any] | None = None) -> Functio
     With `home`, it must also be defined there.
     """
     while type(function) is FunctionType:
-        needed, names = {*CALLS[role]}, function.__globals__
+        needed = {*CALLS[role]}
+        names = function.__globals__
         if needed <= {*function.__code__.co_names} and needed & names.keys():
             return function if home is None or home is names else None
         function = getattr(function, "__wrapped__", None)

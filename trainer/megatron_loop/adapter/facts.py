@@ -69,7 +69,8 @@ def facts_of(
         args.global_batch_size = args.micro_batch_size * replicas
     notes = arguments.remove_conflicts(args)
     train = _train(args, notes)
-    tensor, pipeline = args.tensor_model_parallel_size, args.pipeline_model_parallel_size
+    tensor = args.tensor_model_parallel_size
+    pipeline = args.pipeline_model_parallel_size
     settings: dict[str, dict[str, Any]] = {
         "script": {"world_size": args.world_size},
         "parallel": {
@@ -147,7 +148,8 @@ def _batch_sizes(args: Namespace) -> list[tuple[int, int]]:
             break
         before = sizes.pop()[1] if sizes and sizes[-1][0] == size else 0
         sizes.append((size, before + 1))
-        steps, samples = steps + 1, samples + size
+        steps = steps + 1
+        samples = samples + size
     return sizes
 
 
@@ -195,7 +197,8 @@ def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]
 
 
 def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
-    context, stages = args.context_parallel_size, args.pipeline_model_parallel_size
+    context = args.context_parallel_size
+    stages = args.pipeline_model_parallel_size
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
     expert_tensor = args.expert_tensor_parallel_size or args.tensor_model_parallel_size
@@ -255,11 +258,13 @@ def _state_bytes(args: Namespace) -> int:
     flags = vars(args)
     if args.skip_train or flags.get("freeze_all_layers") or flags.get("peft"):
         return 0
-    hidden, layers = args.hidden_size, args.num_layers
+    hidden = args.hidden_size
+    layers = args.num_layers
     parameters = hidden * (flags.get("padded_vocab_size") or args.vocab_size or 0)
     if not (args.hybrid_layer_pattern or args.heterogeneous_layers_config_path):
         sparse = expert_layers(args)
-        matrices, width = 3 if args.swiglu else 2, flags.get("moe_latent_size") or hidden
+        matrices = 3 if args.swiglu else 2
+        width = flags.get("moe_latent_size") or hidden
         experts = (args.num_experts or 0) * (args.moe_ffn_hidden_size or 0)
         dense = (layers - sparse) * hidden * args.ffn_hidden_size
         parameters += matrices * (dense + sparse * width * experts)

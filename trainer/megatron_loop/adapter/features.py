@@ -59,7 +59,8 @@ _IN_LEVELS: Final = {
 def in_order() -> tuple[Feature, ...]:
     """Return the features for this process's library. Each one's hooks wrap those before it."""
     if isinstance(library.current(), BridgeMimo):
-        layouts, loop = [MIMO], [bridge.BRIDGE, bridge.BRIDGE_MIMO]
+        layouts = [MIMO]
+        loop = [bridge.BRIDGE, bridge.BRIDGE_MIMO]
         same_inputs = inputs.BRIDGE_SAME_INPUTS, inputs.BRIDGE_LOADING_FLAGS
     elif isinstance(library.current(), Bridge):
         layouts = [bridge.BRIDGE_FEWER_REPLICAS, bridge.BRIDGE_GUESTS]

@@ -145,7 +145,8 @@ class _Interception:
             yield
             return
         if module == "megatron" and len(names) == 1:
-            module, names = f"{module}.{names[0]}", ()
+            module = f"{module}.{names[0]}"
+            names = ()
         importer = str(importers_globals.get("__name__"))
         is_scripts = not (is_library(importer) or importer.startswith("everstep."))
         self._set_busy(True)

@@ -79,9 +79,11 @@ def expert_layers(args: Namespace) -> int:
 def _attention(args: Namespace) -> dict[str, int]:
     hidden = args.hidden_size
     if not args.multi_latent_attention:
-        channels, both = args.kv_channels, 2 * hidden * args.kv_channels
+        channels = args.kv_channels
+        both = 2 * hidden * args.kv_channels
         return {"head_channels": channels, "head_parameters": both, "group_parameters": both}
-    positions, values = args.qk_pos_emb_head_dim, args.v_head_dim
+    positions = args.qk_pos_emb_head_dim
+    values = args.v_head_dim
     keys = args.qk_head_dim + positions
     return {
         "head_channels": (keys + values) // 2,

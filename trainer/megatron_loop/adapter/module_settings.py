@@ -27,7 +27,8 @@ def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
     """Adjust `settings`, derived from the language model's flags, to all MIMO modules' layouts."""
     if not grids.all:
         return
-    megatron, modules = settings["megatron"], grids.modules
+    megatron = settings["megatron"]
+    modules = grids.modules
     megatron["guests"] = {"why_not": "the modules of a MIMO model have grids of their own"}
     for name in "why_exact_batch", "why_no_skips":
         megatron[name] = "the modules of a MIMO model have their own data loaders"

@@ -19,14 +19,17 @@ _HYBRIDEP_VARIABLES: Final = "NUM_OF_HYBRID_EP_RANKS_PER_NVLINK_DOMAIN", "NVLINK
 
 def neighbor_settings(args: Namespace, environment: Mapping[str, str]) -> dict[str, int | bool]:
     """Return megatron.neighbors and megatron.neighbors_share_host, or nothing without neighbors."""
-    flags, tensor = vars(args), args.tensor_model_parallel_size
-    ranks, share_host = tensor if flags.get("tp_comm_overlap") else 1, False
+    flags = vars(args)
+    tensor = args.tensor_model_parallel_size
+    ranks = tensor if flags.get("tp_comm_overlap") else 1
+    share_host = False
     if args.num_experts and flags.get("moe_token_dispatcher_type") == "flex":
         # The dispatcher's group has consecutive ranks in each of Megatron's rank orders.
         group = (args.expert_tensor_parallel_size or tensor) * args.expert_model_parallel_size
         backend = flags.get("moe_flex_dispatcher_backend") or "deepep"
         if backend == "deepep" or flags.get("moe_enable_deepep"):
-            group, share_host = min(group, DEEPEP_PEERS), True
+            group = min(group, DEEPEP_PEERS)
+            share_host = True
         elif backend == "hybridep":
             group = _hybridep_neighbors(group, environment)
         ranks = lcm(ranks, group)

@@ -65,9 +65,11 @@ def callees(
 
     The search does not look into a function for which `stop` is true.
     """
-    seen, level = {id(function)}, [function]
+    seen = {id(function)}
+    level = [function]
     for _ in range(_DEEPEST):
-        callers, level = filterfalse(stop, level), []
+        callers = filterfalse(stop, level)
+        level = []
         for found in chain.from_iterable(map(_referents, callers)):
             if callable(found) and not issubclass(type(found), type) and id(found) not in seen:
                 seen.add(id(found))
@@ -115,7 +117,8 @@ def _referents(function: object) -> list[Any]:
 
 def _words(code: CodeType) -> tuple[set[str], set[str]]:
     """Return the names and the strings in a function, with those of the functions within it."""
-    names, texts = set(code.co_names), {it for it in code.co_consts if isinstance(it, str)}
+    names = set(code.co_names)
+    texts = {it for it in code.co_consts if isinstance(it, str)}
     for inner in (_words(it) for it in code.co_consts if isinstance(it, CodeType)):
         names |= inner[0]
         texts |= inner[1]

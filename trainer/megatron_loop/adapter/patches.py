@@ -49,7 +49,8 @@ class Patch:
         self.declared_inner: Declared = []
         """The hooks that stay around Megatron's own function."""
         self.stays_inside = self.is_helper = self.is_reassigned = False
-        self._name, self._on_call = name, on_call
+        self._name = name
+        self._on_call = on_call
         self._parameters = positional_names(name.signature())
         self._is_method = isinstance(name.place()[0], type)
         self._outer: Hooks = []
@@ -145,7 +146,8 @@ class Patch:
         def entry(*given: Any, **named: Any) -> Any:
             if self._is_idle:
                 return function(*given, **named)
-            inner, outer = self._inner if is_megatrons else [], running.function
+            inner = self._inner if is_megatrons else []
+            outer = running.function
             if outer is not None and outer is not function:
                 return new_call(function, names, given, named, inner)()
             # Layers are called too often to look for the script's assignments.

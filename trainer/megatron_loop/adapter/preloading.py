@@ -111,7 +111,8 @@ def checking_imports(
 
     It may do so on another rank or node than in the read. Run the script in the `with` block.
     """
-    start, left = dict(os.environ), {(each.module, each.names): each for each in seen}
+    start = dict(os.environ)
+    left = {(each.module, each.names): each for each in seen}
 
     @contextmanager
     def importing(statement: Statement) -> Iterator[None]:
@@ -142,7 +143,8 @@ class _Recorder:
         self.seen: list[Import] = []
         self._packages: set[str] = set()
         self._variables: dict[str, str | None] = {}
-        self._first_path, self._environment = Counter(sys.path), dict(os.environ)
+        self._first_path = Counter(sys.path)
+        self._environment = dict(os.environ)
         self._libraries = _Libraries()
 
     @contextmanager
@@ -162,7 +164,8 @@ class _Recorder:
             yield
             return
         self._variables = self._variables | changes
-        made, path = Import(module, names, self._variables, *self._added_folders()), [*sys.path]
+        made = Import(module, names, self._variables, *self._added_folders())
+        path = [*sys.path]
         try:
             yield
         finally:
@@ -174,7 +177,9 @@ class _Recorder:
 
     def _added_folders(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the script's entries of `sys.path` before and after the standard library."""
-        added, before, after = Counter(sys.path) - self._first_path, list[str](), list[str]()
+        added = Counter(sys.path) - self._first_path
+        before = list[str]()
+        after = list[str]()
         side = before
         for folder in sys.path:
             side = after if folder == str(Path(os.__file__).parent) else side
@@ -244,7 +249,8 @@ def _has_process_group() -> bool:
 
 def _other_file(module: str) -> str:
     """Return the file to which `sys.path` leads for a module's package, if another is loaded."""
-    name, folders = "", sys.path
+    name = ""
+    folders = sys.path
     # `megatron` is a namespace, whose packages may come from different places.
     for part in module.split("."):
         name = f"{name}.{part}".lstrip(".")

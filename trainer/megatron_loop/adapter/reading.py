@@ -137,7 +137,8 @@ def _outcome_after(
     if is_invalid or isinstance(error, _BadArguments):
         return refusal_for(error, problem)
     said = " ".join(redacted(str(error)).split())
-    frames, args = users_frames(error), parsed_flags()
+    frames = users_frames(error)
+    args = parsed_flags()
     found.error = f"{type(error).__name__}: {said}"
     if args is not None and (isinstance(error, ImportError) or _LACKS_HERE.search(said)):
         if not _precede_pretrain(frames):
@@ -188,12 +189,17 @@ class _Reader:
     """The hooks that stop the script when it calls `pretrain`."""
 
     def __init__(self, script: Script, stand_ins: StandIns, found: Findings, end: End) -> None:
-        self.script, self.gpu, self.found, self._end = script, stand_ins.gpu, found, end
+        self.script = script
+        self.gpu = stand_ins.gpu
+        self.found = found
+        self._end = end
         self.notes = found.notes
         self.flags = FinalFlags(self.end)
         self._is_initializing = False
-        self.stand_ins, self.tripwires = stand_ins, Tripwires(script.arguments, self.end)
-        self._recording, self._process = ExitStack(), os.getpid()
+        self.stand_ins = stand_ins
+        self.tripwires = Tripwires(script.arguments, self.end)
+        self._recording = ExitStack()
+        self._process = os.getpid()
 
     def run(self) -> NoReturn:
         imports.when_imported(imports.MEGATRON_LOOP, partial(self.final, self.install))
@@ -215,7 +221,8 @@ class _Reader:
             if os.getpid() != self._process:
                 # A fork of the script has ended, which says nothing about the script.
                 os._exit(not isinstance(raised, SystemExit) or bool(raised.code))
-            error, missed = _with_callers(raised), self.stand_ins.missed
+            error = _with_callers(raised)
+            missed = self.stand_ins.missed
             self.end(
                 _outcome_after(error, self.script, self.found, missed, is_invalid=checks_flags)
             )

@@ -107,7 +107,8 @@ class StandIns:
         @wraps(plain)
         def answering() -> Any:
             caller = sys._getframe(1)
-            file, module = caller.f_code.co_filename, str(caller.f_globals.get("__name__"))
+            file = caller.f_code.co_filename
+            module = str(caller.f_globals.get("__name__"))
             if name == "is_available" and caller.f_code.co_name == "initialize_megatron":
                 # It insists on a GPU, as do its copies, but is stopped before it uses one.
                 return True

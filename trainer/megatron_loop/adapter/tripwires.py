@@ -36,7 +36,8 @@ class Tripwires:
     """The calls that show that a script with these `arguments` trains in its own way."""
 
     def __init__(self, arguments: Sequence[str], end: Callable[[NoHooks], NoReturn]) -> None:
-        self._arguments, self._end = {*" ".join(arguments).split()}, end
+        self._arguments = {*" ".join(arguments).split()}
+        self._end = end
         for owner, name in (
             (torch.nn.parallel.DistributedDataParallel, "__init__"),
             (torch.optim.Optimizer, "__init__"),
@@ -45,7 +46,9 @@ class Tripwires:
             around(owner, name, lambda _: self.trip("has its own training loop"))
         for module in torch, torch.distributed.checkpoint:
             around(module, "save", self._save)
-        self._process, self._plain_sleep, self._slept = os.getpid(), time.sleep, 0.0
+        self._process = os.getpid()
+        self._plain_sleep = time.sleep
+        self._slept = 0.0
         vars(time)["sleep"] = self._sleep
         sys.addaudithook(self._audit)
 

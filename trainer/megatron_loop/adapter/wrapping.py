@@ -41,7 +41,8 @@ class Call:
 
     @arguments.setter
     def arguments(self, arguments: dict[str, Any]) -> None:
-        self._names, self._arguments = self._positional(), arguments
+        self._names = self._positional()
+        self._arguments = arguments
 
     @property
     def has_other_names(self) -> bool:
@@ -51,7 +52,8 @@ class Call:
 
     def _positional(self) -> list[str]:
         # The values of `*args` have no names, so their indexes serve as keys.
-        names, count = self._names, len(self._given)
+        names = self._names
+        count = len(self._given)
         if count <= len(names):
             return names[:count]
         return [*names, *map(str, range(len(names), count))]

@@ -84,7 +84,8 @@ class Assignment:
     @cached_property
     def ranks_on_node(self) -> list[int]:
         """The ranks of this rank's world that share its node, by their numbers in that world."""
-        plan, node = self.plan, self.node
+        plan = self.plan
+        node = self.node
         places = (place for place, member in plan.placement if member.device.node == node)
         own = (place for place in places if plan.guest_of(place.replica) == self.guest)
         return sorted(map(plan.rank_in_world, own))
@@ -92,7 +93,8 @@ class Assignment:
     @cached_property
     def replica_groups(self) -> list[tuple[int, ...]]:
         """The groups of replicas that share experts or sequences, with the guests last."""
-        full, size = self.plan.full_tp_replicas, self.config.megatron.replicas_together
+        full = self.plan.full_tp_replicas
+        size = self.config.megatron.replicas_together
         groups = [full[first : first + size] for first in range(0, len(full), size)]
         return groups + [guest.replicas for guest in self.plan.guests]
 

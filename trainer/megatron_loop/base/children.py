@@ -31,7 +31,8 @@ class Child:
 
     def __init__(self, main: Callable[[Connection], None], others: Collection[Connection]) -> None:
         self.connection, theirs = Pipe()
-        parent, self.pid = os.getpid(), os.fork()
+        parent = os.getpid()
+        self.pid = os.fork()
 
         def run() -> None:
             for inherited in (self.connection, *others):

@@ -39,7 +39,8 @@ class SignedStore:
     def __init__(self, store: dist.Store, token: str, generation: int) -> None:
         # torch's annotations lack `append`, and values that are bytes.
         self._store: Any = store
-        self._token, self._generation = token, generation
+        self._token = token
+        self._generation = generation
         self._names = Signer(token, f"keys of generation {generation}")
 
     @classmethod
@@ -76,7 +77,9 @@ class SignedStore:
 
         Each value is authentic, but the caller must check that none is missing or repeated.
         """
-        data, signer, end = self._store.get(self._key(name)), self._signer(name), 0
+        data = self._store.get(self._key(name))
+        signer = self._signer(name)
+        end = 0
         values: list[bytes] = []
         while end < len(data) or not values:
             start = end + HEADER.size

@@ -93,7 +93,8 @@ def await_value(assignment: Assignment, key: str, *, is_local: bool = False) -> 
 
     Ranks ask their own agent, which fetches it once from the plan's unless it `is_local`.
     """
-    agent, token = assignment.spec.rendezvous, assignment.spec.token
+    agent = assignment.spec.rendezvous
+    token = assignment.spec.token
     request = Await(key, "" if is_local else assignment.plan.rendezvous)
     try:
         with closing(MessageConnection(agent, token, FOREVER.total_seconds())) as connection:

@@ -111,7 +111,8 @@ def _stat_raises() -> Iterator[None]:
 
     Megatron would start from random weights, or skip a collective on that rank.
     """
-    stat, thread = os.stat, threading.get_ident()
+    stat = os.stat
+    thread = threading.get_ident()
 
     def strict_stat(*given: Any, **named: Any) -> os.stat_result:
         try:

@@ -55,7 +55,9 @@ def prepare_load(
 
     For a snapshot, Megatron calls `restore`.
     """
-    plan, save, folder = assignment.plan, assignment.config.checkpoint.location, None
+    plan = assignment.plan
+    save = assignment.config.checkpoint.location
+    folder = None
     kind = BridgeLoads if assignment.config.megatron.bridge else MegatronLoads
     folders = Folders(
         save if assignment.config.checkpoint.is_on else None, _loads_from_save(assignment)
@@ -65,7 +67,8 @@ def prepare_load(
     if assignment.snapshots.restore is None and (plan.checkpoint or (own and folders.is_loaded)):
         folders = folders._replace(non_persistent=0)
         if own and _in_save(assignment, partial(_is_only_in, save, own, plan.resume_step)):
-            folders, source = folders._replace(non_persistent=plan.resume_step), Path(save, own)
+            folders = folders._replace(non_persistent=plan.resume_step)
+            source = Path(save, own)
     verify_once = cache(partial(_verify_repeat, assignment, votes, source))
 
     @contextmanager
@@ -140,7 +143,8 @@ def _is_only_in(save: str, non_persistent: str, iteration: int) -> bool:
 
 def check_load(assignment: Assignment, iteration: int) -> None:
     """Check that the rank has loaded the planned state. Raises StorageUnreadable."""
-    plan, flags = assignment.plan, assignment.config.megatron.load
+    plan = assignment.plan
+    flags = assignment.config.megatron.load
     if plan.resume_step and not iteration:
         raise StorageUnreadable(
             f"Megatron found no checkpoint of iteration {plan.resume_step} in {flags.folder}"
@@ -155,7 +159,9 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     A job that can load nothing thus leaves them where they are. No rank can save a later iteration
     before rank 0 is done with this. It also records the skipped iterations, and the load.
     """
-    plan, config, snapshots = assignment.plan, assignment.config, assignment.snapshots
+    plan = assignment.plan
+    config = assignment.config
+    snapshots = assignment.snapshots
     if assignment.rank:
         return
     if plan.left_out:
@@ -166,7 +172,8 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     if snapshots.holders and not (plan.rolls_back or abandoned):
         # Nothing is skipped, and a recovery from memory must not depend on storage.
         return
-    save, skips = config.checkpoint.location, _skips_of_rollbacks(assignment)
+    save = config.checkpoint.location
+    skips = _skips_of_rollbacks(assignment)
     record = partial(roll_back, save, abandoned, skips, plan.generation)
     for folder in _in_save(assignment, record) + _move_newer(assignment, iteration):
         print(
@@ -178,9 +185,12 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
 
 def _record_load(assignment: Assignment, iteration: int) -> None:
     """Record the load, so that no later start carries out the same order. Raises OSError."""
-    plan, config, save = assignment.plan, assignment.config, assignment.config.checkpoint.location
+    plan = assignment.plan
+    config = assignment.config
+    save = assignment.config.checkpoint.location
     flags = load_flags(config.megatron.load, save, config.script.arguments)
-    before, tracked = read_last_load(save), tracked_iteration(save)
+    before = read_last_load(save)
+    tracked = tracked_iteration(save)
     is_changed = before is not None and before.flags != flags
     is_ordered = False
     if before is not None and plan.checkpoint is None:
@@ -223,7 +233,8 @@ def _skips_of_rollbacks(assignment: Assignment) -> list[Range]:
 
 def _move_newer(assignment: Assignment, iteration: int) -> list[Path]:
     """Move the checkpoints that the job has passed over, such as damaged ones."""
-    save, flags = assignment.config.checkpoint.location, assignment.config.megatron.load
+    save = assignment.config.checkpoint.location
+    flags = assignment.config.megatron.load
     # The initial weights of such a run are in --save, under the iteration of another run.
     has_initial = flags.renumbers and _loads_from_save(assignment)
     if has_initial and assignment.plan.checkpoint is None:
@@ -247,7 +258,8 @@ def chosen_iteration(assignment: Assignment) -> int | None:
 
 
 def _loads_from_save(assignment: Assignment) -> bool:
-    load, saves = assignment.config.megatron.load.folder, assignment.config.checkpoint
+    load = assignment.config.megatron.load.folder
+    saves = assignment.config.checkpoint
     return bool(load and saves.is_on and is_same_folder(load, saves.location))
 
 

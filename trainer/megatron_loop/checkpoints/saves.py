@@ -60,7 +60,10 @@ class Saves:
         votes: Votes,
         retained: int | None = None,
     ) -> None:
-        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
+        self._votes = votes
         self.newest = assignment.plan.checkpoint.step if assignment.plan.checkpoint else -1
         """The newest step for which a save was started."""
         self.newest_non_persistent = -1
@@ -106,9 +109,11 @@ class Saves:
 
     def begin(self, step: int, *, is_extra: bool = False) -> None:
         """Record that a save of `step` begins. It `is_extra` if the script has not asked for it."""
-        self.newest, self._failed = step, None
+        self.newest = step
+        self._failed = None
         self.unfinalized.append(step)
-        iteration, interval = step + 1, _flag("save_interval")
+        iteration = step + 1
+        interval = _flag("save_interval")
         if not is_extra or (interval and iteration % interval == 0):
             self.unsaved.add(iteration)
         self._take_over()
@@ -157,7 +162,8 @@ class Saves:
 
     def retry(self, step: int, save: Callable[[], None]) -> None:
         """Repeat a failed save until it succeeds, for at most checkpoint.timeout_seconds."""
-        clock, pause = self._assignment.spec.clock, FIRST_PAUSE_SECONDS
+        clock = self._assignment.spec.clock
+        pause = FIRST_PAUSE_SECONDS
         seconds = self._assignment.config.checkpoint.timeout_seconds
         self._deadline = self._deadline or clock.now() + seconds
         while self.has_failed(step):
@@ -346,14 +352,17 @@ class Saves:
                 self.unfinalized.append(step)
 
     def _record_failure(self, step: int | None, problem: str | None) -> None:
-        assignment, rank = self._assignment, self._assignment.rank
+        assignment = self._assignment
+        rank = self._assignment.rank
         self.on_cut_short()
-        what, outcome = "A secondary save", LOST
+        what = "A secondary save"
+        outcome = LOST
         if step is not None:
             what = f"Saving iteration {step + 1}"
             (outcome,) = self._agree([self._folder.outcome(step, problem)] if rank == 0 else [])
             if outcome == SAVED:
-                what, step = f"Iteration {step + 1} is saved, but a write after it", None
+                what = f"Iteration {step + 1} is saved, but a write after it"
+                step = None
         witness = [str(rank)] * bool(problem)
         # Rank 0 is asked first, because a list of all ranks is too large to send to each.
         witnesses = self._agree(witness * (rank == 0)) or self._agree(witness)
@@ -366,7 +375,8 @@ class Saves:
                 self._link.send(SaveFailed(checkpoint, assignment.spec.member, reason))
         if step is None:
             return
-        self._failed, self._outcome = step, outcome
+        self._failed = step
+        self._outcome = outcome
         self.unfinalized = [other for other in self.unfinalized if other != step]
         if rank == 0 and outcome == LOST:
             self._folder.save_failed(step)
@@ -377,7 +387,9 @@ class Saves:
         self._agree(())
 
     def _report_checkpoint(self, step: int, blocked: float, is_in_spike: bool) -> None:
-        assignment, sizes, replaced = self._assignment, list[int](), list[int]()
+        assignment = self._assignment
+        sizes = list[int]()
+        replaced = list[int]()
 
         def examine() -> None:
             replaced.extend(self._kept.save_completed(step + 1))
@@ -398,7 +410,8 @@ class Saves:
                 f"WARNING: The save of iteration {lost} did not finish. The checkpoint of "
                 f"iteration {step + 1} replaces it, and is kept for as long as it would have been."
             )
-        checkpoint, member = CheckpointId(step, assignment.plan.generation), assignment.spec.member
+        checkpoint = CheckpointId(step, assignment.plan.generation)
+        member = assignment.spec.member
         steps = tuple(lost - 1 for lost in replaced)
         self._link.send(
             Finalized(checkpoint, member, sum(sizes), blocked_seconds=blocked, replaces=steps)

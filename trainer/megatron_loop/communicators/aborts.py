@@ -17,7 +17,8 @@ class Aborts:
     def __init__(self, gpu: Callable[[], int]) -> None:
         self._gpu = gpu
         self._threads: dict[object, threading.Thread] = {}
-        self._starting, self._failure = threading.Lock(), ""
+        self._starting = threading.Lock()
+        self._failure = ""
 
     def start(self, owner: object, abort: Callable[[], None], what: str) -> None:
         """Call `abort` in a new thread, once for each `owner`. The debug log calls it `what`."""

@@ -80,13 +80,16 @@ def of_world(store: SignedStore, rank: int, size: int, inventory: Inventory) -> 
     decoder = msgspec.msgpack.Decoder(tuple[int, Inventory])
     while size > 1:
         branch = rank // FAN_IN
-        key, expected = f"inventories/{size}/{branch}", min(FAN_IN, size - branch * FAN_IN)
+        key = f"inventories/{size}/{branch}"
+        expected = min(FAN_IN, size - branch * FAN_IN)
         store.append(key, msgspec.msgpack.encode((rank, inventory)))
         if store.count(f"{key}/arrived") < expected:
             return msgspec.msgpack.decode(store.get("inventory"), type=Inventory)
         if len(parts := dict(map(decoder.decode, store.get_all(key)))) != expected:
             raise Tampered(key)
-        rank, size, inventory = branch, math.ceil(size / FAN_IN), Inventory.merged(parts.values())
+        rank = branch
+        size = math.ceil(size / FAN_IN)
+        inventory = Inventory.merged(parts.values())
     inventory = Inventory.merged([inventory])
     store.set("inventory", msgspec.msgpack.encode(inventory))
     return inventory

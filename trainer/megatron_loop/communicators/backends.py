@@ -153,7 +153,9 @@ class _Factory:
     """Stands in for the class `native`, since torch 2.7 has no function to replace."""
 
     def __init__(self, native: Any, provide: Callable[[Request], Any]) -> None:
-        self._native, self._provide, self.Options = native, provide, native.Options
+        self._native = native
+        self._provide = provide
+        self.Options = native.Options
 
     def __call__(self, store: dist.Store, rank: int, size: int, options: Any) -> Any:
         def create(relay: dist.Store) -> Any:

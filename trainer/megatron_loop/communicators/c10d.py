@@ -18,7 +18,9 @@ import torch.distributed as dist
 
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 
-START_BATCH, END_BATCH, SHUTDOWN = "_start_coalescing", "_end_coalescing", "shutdown"
+START_BATCH = "_start_coalescing"
+END_BATCH = "_end_coalescing"
+SHUTDOWN = "shutdown"
 MESSAGES: Final = frozenset({"send", "recv"})
 ALL_TO_ALL: Final = frozenset({"alltoall_base", "all_to_all_single"})
 SAME_SIZE: Final = frozenset(

@@ -71,16 +71,22 @@ class Communicator:
     def __init__(
         self, key: Key, generation: int, request: backends.Request, streams: Streams
     ) -> None:
-        self.key, self.generation = key, generation
-        self.rank, self.size = request.rank, len(key.members)
+        self.key = key
+        self.generation = generation
+        self.rank = request.rank
+        self.size = len(key.members)
         self.identity = digest(generation, key)
         """The same for all members. A new process of the same worker has none of the old ones."""
-        self.settings, self.is_nccl2, self.purpose = request.settings, request.is_nccl2, ""
+        self.settings = request.settings
+        self.is_nccl2 = request.is_nccl2
+        self.purpose = ""
         self.channels: set[Channel] = set()
         self.is_in_doubt = False
         """Whether a launch has failed or is stuck, so that the tally may be wrong."""
-        self._streams, self._has_high_priority = streams, request.has_high_priority
-        self._tally, self._store = Tally(self.rank, self.size), _Relay()
+        self._streams = streams
+        self._has_high_priority = request.has_high_priority
+        self._tally = Tally(self.rank, self.size)
+        self._store = _Relay()
         self._store.target = request.store
         self.backend: Any = None
         try:
@@ -120,7 +126,8 @@ class Communicator:
 
     def count(self, name: str, given: tuple[Any, ...], *, is_batched: bool) -> None:
         """Count a call of the process group's method `name`, which is about to run."""
-        channel, tally = WHOLE, self._tally
+        channel = WHOLE
+        tally = self._tally
         if name in c10d.SAME_SIZE and given:
             tally.common_bytes += _bytes(given[0])
         elif name in c10d.ALL_TO_ALL and len(given) > 1:
@@ -209,7 +216,8 @@ class Communicator:
         Nonblocking communicators would allow that, but change how NCCL launches each operation.
         """
         ranks = sorted(set(channel))
-        expected, name = len(ranks) or self.size, f"everstep/{ranks}"
+        expected = len(ranks) or self.size
+        name = f"everstep/{ranks}"
         is_new = channel[::-1] not in self.connected
         if is_new and expected > 1:
             if self._store.add(name, 1) == expected:

@@ -34,11 +34,13 @@ class Gate:
     """It lets a batch through whole, as one left open would swallow its thread's later launches."""
 
     def __init__(self, communicators: dict[Any, Communicator]) -> None:
-        self.is_closed, self._communicators = False, communicators
+        self.is_closed = False
+        self._communicators = communicators
         self._inside: list[Communicator | None] = []
         """An entry for each launch that is under way, and for each open batch. None stands for a
         group without a `Communicator`, for the creation of a group, or for a CUDA graph."""
-        self._batches, self._left = _OpenBatches(), threading.Condition()
+        self._batches = _OpenBatches()
+        self._left = threading.Condition()
         self._may_abort_launches = False
         self.has_open_group = False
         """Whether torch may have raised between `ncclGroupStart` and `ncclGroupEnd`. NCCL would
@@ -50,7 +52,8 @@ class Gate:
         """Run a group's method, or raise Interrupted. Every collective of a step comes here."""
         if name == SHUTDOWN:
             return self._shut_down(group, method)
-        communicator, batches = self._communicators.get(group), self._batches.groups
+        communicator = self._communicators.get(group)
+        batches = self._batches.groups
         # Entering comes before the check, so whoever closes the gate sees all that got through.
         self._inside.append(communicator)
         if self.is_closed and not batches:

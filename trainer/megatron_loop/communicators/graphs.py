@@ -28,7 +28,8 @@ class Graphs:
     """Once the `gate` is closed, no graph is captured or replayed."""
 
     def __init__(self, gate: Gate, communicators: dict[Any, Communicator]) -> None:
-        self._gate, self._communicators = gate, communicators
+        self._gate = gate
+        self._communicators = communicators
         self._captured: WeakKeyDictionary[torch.cuda.CUDAGraph, _Launches] = WeakKeyDictionary()
         self._before: _Launches = {}
         self._using = threading.RLock()

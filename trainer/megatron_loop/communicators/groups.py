@@ -33,15 +33,19 @@ class Groups:
     """The script's process groups. Only those on plain NCCL have a `Communicator`, and are kept."""
 
     def __init__(self, assignment: Assignment, pool: Pool) -> None:
-        self._assignment, self._pool = assignment, pool
+        self._assignment = assignment
+        self._pool = pool
         self.communicators: dict[Any, Communicator] = {}
-        self.gate, self.connections = Gate(self.communicators), Connections()
+        self.gate = Gate(self.communicators)
+        self.connections = Connections()
         self.launch = self.gate.launch
         self.graphs = Graphs(self.gate, self.communicators)
         self.private: set[Communicator] = set()
         """Those of the communicators that serve a `PrivateGroup`, which are never kept."""
-        self.why_cannot_stay, self.has_reached_steps = c10d.what_torch_lacks(), False
-        self._why_none_are_kept, self._registering = "", threading.Lock()
+        self.why_cannot_stay = c10d.what_torch_lacks()
+        self.has_reached_steps = False
+        self._why_none_are_kept = ""
+        self._registering = threading.Lock()
         self._agreed: agreement.Inventory | None = None
         self._created = Counter[tuple[str, tuple[int, ...]]]()
 
@@ -50,7 +54,8 @@ class Groups:
         group, store = self.gate.create(partial(self._create, call))
         if isinstance(group, dist.ProcessGroup):
             c10d.intercept_launches(type(group))
-        communicator, generation = self.communicators.get(group), self._assignment.plan.generation
+        communicator = self.communicators.get(group)
+        generation = self._assignment.plan.generation
         if self._agreed and communicator and communicator.generation == generation:
             channels = self._agreed.channels(communicator.purpose, communicator.size)
             communicator.connect(group, channels if communicator.size > 1 else set())
@@ -103,9 +108,12 @@ class Groups:
 
     def _enter_world(self, arguments: dict[str, Any]) -> None:
         """Agree with all ranks on what is kept, as the script creates the default group."""
-        assignment, plan, pool = self._assignment, self._assignment.plan, self._pool
+        assignment = self._assignment
+        plan = self._assignment.plan
+        pool = self._pool
         self.connections.add_server(f"{os.getenv('MASTER_ADDR')}:{os.getenv('MASTER_PORT')}")
-        rank, size = arguments["group_rank"], arguments["group_size"]
+        rank = arguments["group_rank"]
+        size = arguments["group_size"]
         if (rank, size) != (plan.rank_in_world(assignment.place), len(self._world)):
             self.why_cannot_stay = "the script does not use torchrun's RANK and WORLD_SIZE"
         if size != len(self._world):
@@ -128,7 +136,8 @@ class Groups:
         pool.evict(broken, "some communicators were not kept by all of their members")
 
     def _create_on_nccl(self, call: Call, ranks: Sequence[int]) -> Any:
-        description, made = str(call.arguments.get("group_desc")), list[Communicator]()
+        description = str(call.arguments.get("group_desc"))
+        made = list[Communicator]()
 
         def provide(request: backends.Request) -> Any:
             made.append(self._communicator_for(request, description, tuple(map(int, ranks))))
@@ -161,7 +170,8 @@ class Groups:
     @cached_property
     def _world(self) -> list[tuple[Coordinate, Member]]:
         """The place and the worker of each rank."""
-        plan, guest = self._assignment.plan, self._assignment.guest
+        plan = self._assignment.plan
+        guest = self._assignment.guest
         replicas = guest.replicas if guest else plan.full_tp_replicas
         # `rank_in_world` searches the replicas, so it is only asked once for each of their stages.
         stages: dict[tuple[int, int], list[tuple[Coordinate, Member]]] = {}

@@ -13,7 +13,8 @@ class PrivateGroup:
     """It has the operations of `backend`, and passes them to `launch` like those of any group."""
 
     def __init__(self, backend: Any, launch: Callable[..., Any]) -> None:
-        self._backend, self._launch = backend, launch
+        self._backend = backend
+        self._launch = launch
 
     def __getattr__(self, name: str) -> Any:
         def method(_group: object, *given: Any) -> Any:

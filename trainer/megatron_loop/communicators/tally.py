@@ -65,7 +65,8 @@ class Tally:
         """Return this member's share, given the number of collectives that torch has counted."""
         collectives += self.collectives
         # Each member's second term cancels the first term of the next one.
-        common, following = (collectives, self.common_bytes), (self.rank + 1) % self.size
+        common = (collectives, self.common_bytes)
+        following = (self.rank + 1) % self.size
         share = digest(self.rank, common) - digest(following, common) + self.surplus_bytes
         for pair, amount in self.messages.items():
             share += digest(pair, amount) * (1 if pair[0] == self.rank else -1)

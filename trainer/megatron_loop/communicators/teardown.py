@@ -67,12 +67,17 @@ class Teardown:
         gpu: Callable[[], int],
         give_up: Callable[[str], NoReturn],
     ) -> None:
-        self._gpu, self._give_up = gpu, give_up
-        self._assignment, self._groups, self._pool = assignment, groups, pool
-        self._aborts, self._why_aborted = Aborts(gpu), dict[Communicator, str]()
+        self._gpu = gpu
+        self._give_up = give_up
+        self._assignment = assignment
+        self._groups = groups
+        self._pool = pool
+        self._aborts = Aborts(gpu)
+        self._why_aborted = dict[Communicator, str]()
         self._stores: dict[Communicator, RendezvousStore] = {}
         self._threads: list[threading.Thread] = []
-        self._lock, self._is_drained = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._is_drained = threading.Event()
         self._is_stopped = False
 
     def stop(self, quiesce: Quiesce) -> None:
@@ -87,7 +92,8 @@ class Teardown:
 
     def settle(self) -> None:
         """Wait for the aborts and the GPU, and pool what is intact. Raises CannotStay."""
-        groups, pool = self._groups, self._pool
+        groups = self._groups
+        pool = self._pool
         with self._lock:
             self._close_gate()
         with debug_log.timed("wait for the GPU and the other members"):
@@ -166,7 +172,8 @@ class Teardown:
 
     def _decide(self, quiesce: Quiesce, *, is_first: bool) -> None:
         self._groups.gate.wait_for_launches(LAUNCH_SECONDS)
-        lost, comparisons = {*quiesce.lost, *quiesce.replaced}, []
+        lost = {*quiesce.lost, *quiesce.replaced}
+        comparisons = []
         for communicator in list(self._groups.communicators.values()):
             if not communicator.connected and not communicator.is_in_doubt:
                 continue
@@ -186,7 +193,8 @@ class Teardown:
             self._groups.connections.add_server(self._assignment.spec.rendezvous)
 
     def _compare(self, communicator: Communicator) -> None:
-        plan, token = self._assignment.plan, self._assignment.spec.token
+        plan = self._assignment.plan
+        token = self._assignment.spec.token
         node = communicator.key.members[communicator.identity % communicator.size].device.node
         agent = self._assignment.snapshots.rendezvous.get(node, plan.rendezvous)
         key = f"{plan.generation}/communicator {communicator.identity}"

@@ -51,7 +51,8 @@ RECORD_FRAME_BYTES = 16
 
 def attempt_of(assignment: Assignment) -> Attempt:
     """Return the attempt that a plan begins or continues."""
-    config, snapshots = assignment.config, assignment.snapshots
+    config = assignment.config
+    snapshots = assignment.snapshots
     generation = assignment.plan.generation
     first = 0
     if snapshots.abandoned:
@@ -85,7 +86,8 @@ class Loggers:
         interruption: Interruption | None = None,
         find_attempt: Callable[[], Attempt] = Attempt,
     ) -> None:
-        self._folder, self._interruption = folder, interruption
+        self._folder = folder
+        self._interruption = interruption
         self._find_attempt = find_attempt
         self._held: list[Call] = []
         """The calls of `wandb.log` for the newest step."""
@@ -200,7 +202,8 @@ class Loggers:
         self._unplotted.append(line)
         if (iteration := done.step + 1) % interval:
             return
-        points, self._unplotted = speed_scalars(self._unplotted), []
+        points = speed_scalars(self._unplotted)
+        self._unplotted = []
         for name, value in points.items() if self._writer is not None else ():
             self._writer.add_scalar(name, value, iteration)
         if self._wandb is not None:
@@ -220,7 +223,8 @@ class Loggers:
 
         The wait lasts at most `PATIENCE_SECONDS`. Any thread may call this method.
         """
-        written, overdue = self._written, self._overdue
+        written = self._written
+        overdue = self._overdue
         if written is not None and (overdue is None or overdue.done()):
             self._overdue = None if wait([written], PATIENCE_SECONDS).done else written
         return call()
@@ -256,13 +260,15 @@ class Loggers:
         return call()
 
     def _send_held(self) -> None:
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         if self._interruption is not None and not self._interruption.has_come:
             for call in held:
                 call()
 
     def _log(self, call: Call) -> None:
-        step, data = call.arguments.get("step"), call.arguments["data"]
+        step = call.arguments.get("step")
+        data = call.arguments["data"]
         if step is not None:
             # W&B would fetch each tensor from the GPU too, so it gets the numbers.
             data = call.arguments["data"] = {name: _plain(value) for name, value in data.items()}

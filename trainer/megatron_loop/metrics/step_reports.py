@@ -30,7 +30,8 @@ from everstep.trainer.numerics.backoff import Backoff
 from everstep.trainer.numerics.loss_curve import LossCurve, Point, Reading
 from everstep.trainer.process.gpu_metrics import MemoryGauge, gpus_of, peak_flops, peak_memory
 
-GRAD_NORM, VALID_LOSS = "grad norm", "validation loss"
+GRAD_NORM = "grad norm"
+VALID_LOSS = "validation loss"
 _NEWS = msgspec.msgpack.Decoder(dict[int, tuple[StepMetrics, Reading]])
 
 
@@ -42,7 +43,8 @@ class StepReports:
     """
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
-        self._assignment, self._link = assignment, link
+        self._assignment = assignment
+        self._link = link
         self._waiting: dict[int, Future[StepDone]] = {}
         self._received: dict[int, tuple[StepMetrics, Reading]] = {}
         self._has_loss = assignment.rank == assignment.world_size - 1
@@ -51,7 +53,8 @@ class StepReports:
         self.newest: Reading | None = None
         """The latest reading that a vote has brought. `spike_since` is of the same step."""
         self.spike_since: int | None = None
-        self._announced, self.peak_memory = -1, 0
+        self._announced = -1
+        self.peak_memory = 0
         self._committed_at: float | None = None
         self._gauge = MemoryGauge(assignment.plan.generation)
         self._valid_loss: Tensor | None = None
@@ -99,7 +102,8 @@ class StepReports:
 
         The arguments come from the snapshot that this rank has loaded, and are empty without one.
         """
-        assignment, now = self._assignment, self._assignment.spec.clock.now()
+        assignment = self._assignment
+        now = self._assignment.spec.clock.now()
         if self._has_loss:
             before = unreported[0].step if unreported else assignment.plan.resume_step
             loss_history.restore(self._curve, assignment, values, before)
@@ -113,7 +117,8 @@ class StepReports:
 
     def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
         """Record an evaluation's loss and duration, to be reported with the next step."""
-        self._valid_loss, self._valid_seconds = next(iter(losses.values()), None), seconds
+        self._valid_loss = next(iter(losses.values()), None)
+        self._valid_seconds = seconds
 
     def add_save(self, seconds: float) -> None:
         """Record the time for which a checkpoint save delayed the next step."""
@@ -127,8 +132,10 @@ class StepReports:
         That version lacks the metrics that are still on the GPU. A background thread adds them, and
         calls `own_seconds` to get the timing for straggler detection.
         """
-        assignment, now = self._assignment, self._assignment.spec.clock.now()
-        gpus, peak = gpus_of(assignment.config, assignment.plan), self._peak_flops
+        assignment = self._assignment
+        now = self._assignment.spec.clock.now()
+        gpus = gpus_of(assignment.config, assignment.plan)
+        peak = self._peak_flops
         self.peak_memory = peak_memory(self._device) or 0
         first = logged.samples.start if assignment.config.train.batch_tolerance else None
         metrics_with = partial(_metrics, logged, gpus, self._gpu_type, peak, first)
@@ -153,7 +160,9 @@ class StepReports:
             named = {**logged.losses, GRAD_NORM: logged.grad_norm, VALID_LOSS: self._valid_loss}
             tensors = {name: value for name, value in named.items() if isinstance(value, Tensor)}
             copies = HostCopies(tensors, stream_for("losses"))
-        self._valid_loss, self._valid_seconds, self.save_seconds = None, 0.0, 0.0
+        self._valid_loss = None
+        self._valid_seconds = 0.0
+        self.save_seconds = 0.0
         has_loss = any(isinstance(it, Tensor) and it.numel() == 1 for it in logged.losses.values())
 
         def completed() -> StepDone:
@@ -168,7 +177,8 @@ class StepReports:
         """Add a step to the loss curve, and note in its report whether a spike or backoff lasts."""
         if not self._has_loss:
             return done
-        metrics, curve = done.step_metrics, self._curve
+        metrics = done.step_metrics
+        curve = self._curve
         point = Point(done.step, metrics.loss if has_loss else 0.0, metrics.grad_norm)
         # Megatron skips the update after an overflow in float16, which is part of normal training.
         is_sound = is_skipped or math.isfinite(point.loss + point.grad_norm)
@@ -180,7 +190,8 @@ class StepReports:
         return replace(done, step_metrics=metrics)
 
     def _backoff_after(self, done: StepDone, reading: Reading) -> Backoff:
-        backoff, rerun = self._curve.backoff, self._assignment.plan.pending_rerun
+        backoff = self._curve.backoff
+        rerun = self._assignment.plan.pending_rerun
         if rerun is None or rerun.step != done.step:
             return backoff.after(reading.rise, done.compute_seconds)
         is_exact = rerun.has_same_weights and not rerun.is_settled
@@ -192,7 +203,8 @@ class StepReports:
         """Add a step to the loss curve that earlier ranks have accepted."""
         if not self._has_loss:
             return done
-        metrics, curve = done.step_metrics, self._curve
+        metrics = done.step_metrics
+        curve = self._curve
         self._unsent[done.step] = curve.add(done.step, metrics.loss, metrics.grad_norm)
         curve.backoff = Backoff(*metrics.rerun_backoff or ())
         return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
@@ -233,7 +245,8 @@ class StepReports:
         `committed` is safe in a checkpoint, in which case it may not be in an in-memory snapshot
         yet.
         """
-        awaited, reported = self._assignment.reports_for_all, []
+        awaited = self._assignment.reports_for_all
+        reported = []
         for step in [step for step in self._received if step <= committed]:
             (metrics, reading), waiting = self._received.pop(step), self._waiting.pop(step, None)
             if waiting is not None:
@@ -279,7 +292,8 @@ def _metrics(
     if isinstance(logged.grad_norm, float):
         norm = logged.grad_norm
     valid_loss = values.pop(VALID_LOSS, None)
-    losses, samples = list(values.items()), logged.samples
+    losses = list(values.items())
+    samples = logged.samples
     return StepMetrics(
         loss=losses[0][1] if losses else math.nan,
         grad_norm=math.nan if logged.is_skipped else norm,

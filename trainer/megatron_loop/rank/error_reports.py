@@ -55,7 +55,8 @@ def is_scripts(error: BaseException, assignment: Assignment) -> bool:
 
 def report_of(error: BaseException, assignment: Assignment, step: int) -> WorkerMessage | None:
     """Return the report for an exception in `step`, or None for a dismissed guest."""
-    generation, member = assignment.plan.generation, assignment.spec.member
+    generation = assignment.plan.generation
+    member = assignment.spec.member
     if isinstance(error, Dismissed):
         return None
     if isinstance(error, PeerLost):

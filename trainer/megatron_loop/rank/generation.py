@@ -84,9 +84,12 @@ class Generation(ABC):
     """A rank's part in one plan. `link` and `watch` belong to the process."""
 
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch) -> None:
-        self._assignment, self._link, self._watch = assignment, link, watch
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
         self._interruption = watch.interruption
-        self._world, self._resources = World(assignment, self._interruption), ExitStack()
+        self._world = World(assignment, self._interruption)
+        self._resources = ExitStack()
 
     def activate(self) -> None:
         """Make this process the plan's rank. Any earlier generation must be closed."""
@@ -141,7 +144,9 @@ class _InFullReplica(Generation):
     """A rank of a replica at full TP, which has optimizer state and takes snapshots."""
 
     def _attach(self) -> None:
-        assignment, link, watch = self._assignment, self._link, self._watch
+        assignment = self._assignment
+        link = self._link
+        watch = self._watch
         self._check_same_features()
         baseline = Baseline(assignment, self._world.store)
         hooks.attach(
@@ -176,7 +181,8 @@ class _InFullReplica(Generation):
 
     def _check_same_features(self) -> None:
         """Raise if this rank would skip votes that the others cast, or the other way round."""
-        store, own = self._world.store, features.joint_features()
+        store = self._world.store
+        own = features.joint_features()
         # Rank 0 may import Megatron only after a collective, in which it waits for this rank.
         if store.count("ranks with features") == 1:
             store.set("features", own.encode())
@@ -237,9 +243,11 @@ class _InGuest(Generation):
     """A rank of a replica at reduced TP, which only computes gradients."""
 
     def _attach(self) -> None:
-        assignment, store = self._assignment, self._world.store_for_guests()
+        assignment = self._assignment
+        store = self._world.store_for_guests()
         hooks.attach(SameInputs(Baseline(assignment, store)))
-        rendezvous, replicas = self._meet_guests(store), divide_global_batch(assignment)
+        rendezvous = self._meet_guests(store)
+        replicas = divide_global_batch(assignment)
         soundness = Soundness(assignment, store, self._interruption)
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
@@ -261,7 +269,8 @@ class _InGuest(Generation):
                 raise
             if is_unfit or isinstance(device_error(error), torch.OutOfMemoryError):
                 traceback.print_exc()
-                guest, sizes = self._assignment.guest, f"TP{self._assignment.degree}"
+                guest = self._assignment.guest
+                sizes = f"TP{self._assignment.degree}"
                 if guest and guest.stages:
                     sizes += f" x PP{guest.stages}"
                 if bug := bug_in(error):

@@ -27,7 +27,8 @@ def divide_global_batch(assignment: Assignment) -> Callable[[], Replicas]:
 
     The number of data-parallel replicas may have changed since the job started.
     """
-    config, plan = assignment.config, batch_plan(assignment)
+    config = assignment.config
+    plan = batch_plan(assignment)
     why_exact = "" if plan.deferral.is_exact else features.why_exact_batch()
     if why := features.why_not_fewer(is_mimo=bool(config.megatron.modules)) or why_exact:
         # The job file was written with another Megatron than this node has.
@@ -57,11 +58,16 @@ def _attach(assignment: Assignment, plan: BatchPlan) -> Callable[[], Replicas]:
 
 def batch_plan(assignment: Assignment) -> BatchPlan:
     """Return what the plan and the job's settings say about this rank's microbatches."""
-    config, guests, own = assignment.config, assignment.plan.guests, assignment.guest
-    train, planned = config.train, assignment.snapshots
-    fit, catch_up_fit = Fit(planned.recomputed, planned.microbatch_group), None
+    config = assignment.config
+    guests = assignment.plan.guests
+    own = assignment.guest
+    train = config.train
+    planned = assignment.snapshots
+    fit = Fit(planned.recomputed, planned.microbatch_group)
+    catch_up_fit = None
     if own:
-        stages, usual = own.stages or config.parallel.pipeline, config.megatron.microbatch_group
+        stages = own.stages or config.parallel.pipeline
+        usual = config.megatron.microbatch_group
         interleaving = Interleaving(stages, own.stages or usual, largest=own.microbatches)
         fit = Fit(own.recomputed, interleaving.group_for(own.microbatches))
     elif planned.caught_up:
@@ -83,7 +89,8 @@ def batch_plan(assignment: Assignment) -> BatchPlan:
 
 
 def _keeps_graphs(assignment: Assignment, plan: BatchPlan) -> bool:
-    megatron, stages = assignment.config.megatron, assignment.config.parallel.pipeline
+    megatron = assignment.config.megatron
+    stages = assignment.config.parallel.pipeline
     if megatron.cuda_graphs is None:
         return False
     real = len(plan.guests.microbatch_range(plan.largest_batch))

@@ -71,9 +71,13 @@ class Rank:
     """
 
     def __init__(self, worker: Connection, gpu: Gpu, preloaded: Sequence[snapshot.Import]) -> None:
-        self._link, self._gpu, self._preloaded = AgentLink(worker), gpu, preloaded
-        self._assignments, self._inbox = Assignments(self._link), Inbox()
-        self._runs, self._data = ScriptRuns(), KeptData()
+        self._link = AgentLink(worker)
+        self._gpu = gpu
+        self._preloaded = preloaded
+        self._assignments = Assignments(self._link)
+        self._inbox = Inbox()
+        self._runs = ScriptRuns()
+        self._data = KeptData()
         self._watch: Watch | None = None
         self._generation: Generation | None = None
         self._error: BaseException | None = None
@@ -86,7 +90,8 @@ class Rank:
         try:
             variables.set_variables(assignment, self._gpu.index)
         except variables.RendezvousLost as error:
-            generation, member = assignment.plan.generation, assignment.spec.member
+            generation = assignment.plan.generation
+            member = assignment.spec.member
             self._link.send(ConnectionLost(generation, member, str(error)))
             return False
         return True
@@ -327,7 +332,8 @@ class Rank:
         """Run the script, and call `join` as soon as Megatron's loop is imported and hooked."""
         megatron = order.config.megatron
         loop = BRIDGE_LOOP if megatron.bridge else MEGATRON_LOOP
-        preloaded, self._preloaded = self._preloaded, ()
+        preloaded = self._preloaded
+        self._preloaded = ()
         # The hooks import more of a preloaded Megatron, before the script can point to it.
         conditions = partial(preloading.conditions_of, preloaded[-1]) if preloaded else nullcontext
         with conditions():

@@ -41,7 +41,10 @@ class RecoveryCheck:
     """Carries out the check that a plan asks for, if any. Create it before the data loaders."""
 
     def __init__(self, assignment: Assignment, link: AgentLink, watch: Watch, votes: Votes) -> None:
-        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
+        self._votes = votes
         self._check = assignment.snapshots.check
         self._verdicts = {verdict.kind: verdict for verdict in assignment.snapshots.verdicts}
         self._dispute: Dispute | None = None
@@ -124,7 +127,8 @@ class RecoveryCheck:
         elif self._dispute is not None:
             # No snapshot is there to repeat this step from, so the mismatch stands.
             self._report(self._withheld)
-        check, earlier = self._check, self._assignment.snapshots.verdicts
+        check = self._check
+        earlier = self._assignment.snapshots.verdicts
         if check is None or (check.known is not None and step < check.known.step):
             return
         self._check = None
@@ -134,7 +138,8 @@ class RecoveryCheck:
         is_trusted = self._assignment.config.megatron.is_trusted
         verdicts = judge(check, seen, earlier, is_trusted=is_trusted)
         if takes_snapshots and (dispute := find_dispute(check, seen, earlier, verdicts[0])):
-            self._dispute, self._withheld = dispute, verdicts
+            self._dispute = dispute
+            self._withheld = verdicts
         else:
             self._report(verdicts)
 
@@ -142,7 +147,8 @@ class RecoveryCheck:
         assignment = self._assignment
         self._verdicts |= {verdict.kind: verdict for verdict in verdicts}
         if assignment.reports_for_all:
-            generation, member = assignment.plan.generation, assignment.spec.member
+            generation = assignment.plan.generation
+            member = assignment.spec.member
             self._link.send(RecoveryChecked(generation, member, verdicts, second_step))
         if verdicts[0].stops_ranks:
             self._watch.await_end()

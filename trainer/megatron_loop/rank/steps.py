@@ -79,7 +79,9 @@ from everstep.trainer.megatron_loop.watch.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
 from everstep.trainer.numerics.spike import FIRST_VALUES
 
-SAVE, EXIT, PAUSE = "save", "exit", "pause"
+SAVE = "save"
+EXIT = "exit"
+PAUSE = "pause"
 UNSAVED = "unsaved iterations"
 """The key of `Saves.unsaved` among a snapshot's values."""
 BEING_SAVED = "step being saved"
@@ -105,8 +107,12 @@ class Steps:
         guests: GuestCheck,
         resources: ExitStack,
     ) -> None:
-        self._assignment, self._link, self._watch, self._guests = assignment, link, watch, guests
-        self._interruption, self._may_stay = watch.interruption, assignment.config.megatron.may_stay
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
+        self._guests = guests
+        self._interruption = watch.interruption
+        self._may_stay = assignment.config.megatron.may_stay
         self._resources = resources
         self._loggers = Loggers(
             assignment.logs / "loggers",
@@ -138,7 +144,8 @@ class Steps:
             assignment, link, watch, votes, lambda: self._done, self._small_state, self._proof
         )
         # The link's thread sets these two.
-        self._save_request, self._wants_pause = assignment.save_request, False
+        self._save_request = assignment.save_request
+        self._wants_pause = False
         self._saves = Saves(assignment, link, watch, votes, chosen_iteration(assignment))
         resources.callback(self._saves.close)
         self._saves.spike_since = lambda: self._reports.spike_since
@@ -507,7 +514,8 @@ class Steps:
 
     def _needs_snapshot(self, step: int) -> bool:
         """Return whether the job is likely to return to this step, so that it should be stored."""
-        request, rerun = self._save_request, self._assignment.plan.pending_rerun
+        request = self._save_request
+        rerun = self._assignment.plan.pending_rerun
         return (
             # A recovery would rather load a checkpoint than an older snapshot, which takes longer.
             self._saves.newest == step
@@ -556,14 +564,16 @@ class Steps:
     def _small_state(self) -> SmallState:
         state = self._state
         owes = self._owes_checkpoint or self._is_retrying or bool(self._saves.unfinalized)
-        tensors, values = state.tensors(), state.values() | self._reports.saved_curve()
+        tensors = state.tensors()
+        values = state.values() | self._reports.saved_curve()
         if self._saves.unsaved:
             values[UNSAVED] = sorted(self._saves.unsaved)
         if self._saves.unfinalized and not (self._owes_checkpoint or self._is_retrying):
             values[BEING_SAVED] = self._saves.unfinalized[-1]
         self._own.add_to(values, tensors)
         self._files.add_to(values)
-        unreported, save_seconds = self._reports.unreported, self._reports.save_seconds
+        unreported = self._reports.unreported
+        save_seconds = self._reports.save_seconds
         return SmallState(state.position, tensors, values, unreported, owes, save_seconds)
 
     def _proof(self) -> Future[Any] | None:
@@ -593,7 +603,8 @@ class Steps:
         self._reports.receive(news)
 
     def _cast_ballot(self, *, ends_step: bool = False) -> Future[Result]:
-        words, request = self._schedule.ballot(ends_step=ends_step), self._save_request
+        words = self._schedule.ballot(ends_step=ends_step)
+        request = self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
             words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
         words += [PAUSE] * self._wants_pause + self._files.ballot()

@@ -30,7 +30,8 @@ class World:
     """A rank's connections to the TCPStores of one plan. Creating it joins its own."""
 
     def __init__(self, assignment: Assignment, interruption: Interruption) -> None:
-        self._assignment, self._interruption = assignment, interruption
+        self._assignment = assignment
+        self._interruption = interruption
         self.store = self._join(store_key(assignment))
 
     def store_for_guests(self) -> SignedStore:
@@ -39,10 +40,12 @@ class World:
 
     def votes(self, vouching: Callable[[], Callable[[], object]]) -> Votes:
         """Return this rank's part in the votes of its world."""
-        assignment, store = self._assignment, self.store
+        assignment = self._assignment
+        store = self.store
         if _node_has_own_store(assignment):
             store = self._join(_node_key(assignment), is_local=True)
-        rank, world = assignment.plan.rank_in_world(assignment.place), assignment.world
+        rank = assignment.plan.rank_in_world(assignment.place)
+        world = assignment.world
         nodes = sorted({member.device.node for member in world})
         node = Node(store, len(assignment.ranks_on_node), nodes.index(assignment.node), len(nodes))
         return Votes(self.store, rank, len(world), vouching, node if len(nodes) > 1 else None)
@@ -50,7 +53,8 @@ class World:
     def _join(self, key: str, *, is_local: bool = False) -> SignedStore:
         assignment = self._assignment
         keeper.disconnect_at_end(address := store_address(assignment, key, is_local=is_local))
-        token, generation = assignment.spec.token, assignment.plan.generation
+        token = assignment.spec.token
+        generation = assignment.plan.generation
         return SignedStore.connect(address, token, generation, self._interruption)
 
 
@@ -78,9 +82,13 @@ def host_store(worker: Connection) -> None:
     spec = assignment.spec
     setproctitle(f"everstep {assignment.config.job} {spec.member} store")
     if _node_has_own_store(assignment):
-        host, agent, key = LOOPBACK, spec.rendezvous, _node_key(assignment)
+        host = LOOPBACK
+        agent = spec.rendezvous
+        key = _node_key(assignment)
     else:
-        host, agent, key = spec.host, assignment.plan.rendezvous, store_key(assignment)
+        host = spec.host
+        agent = assignment.plan.rendezvous
+        key = store_key(assignment)
     store = serve_store(host)
     # The agent keeps a generation's keys only while one of its clients is connected.
     rendezvous = RendezvousStore(agent, FOREVER.total_seconds(), spec.token)

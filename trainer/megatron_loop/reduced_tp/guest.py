@@ -64,8 +64,12 @@ class GuestRank:
         reruns: GuestReruns,
     ) -> None:
         assert assignment.guest is not None
-        self._assignment, self._link, self._watch = assignment, link, watch
-        self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
+        self._rendezvous = rendezvous
+        self._replicas = replicas
+        self._soundness = soundness
         self._reruns = reruns
         self._number = assignment.plan.guests.index(assignment.guest)
         self._padded = PaddedModel(assignment.degree, assignment.guest, rendezvous.vocabulary)
@@ -118,7 +122,8 @@ class GuestRank:
             self._compute(order.progress)
 
     def _connect(self) -> None:
-        model, spans = self._model, self._rendezvous.spans_stages
+        model = self._model
+        spans = self._rendezvous.spans_stages
         shards = Shards(model, self._padded.key_copies, spans_stages=spans)
         self._buffers = Buffers(model, spans_stages=spans)
         self._sums = Sums(model, spans_stages=spans)
@@ -135,7 +140,8 @@ class GuestRank:
         frozen.receive()
 
     def _compute(self, progress: Progress) -> None:
-        clock, sums = self._assignment.spec.clock, self._sums
+        clock = self._assignment.spec.clock
+        sums = self._sums
         self._watch.profile(progress.step)
         began = clock.now()
         self._watch.show(Activity.COMPUTING, progress.step)
@@ -143,7 +149,8 @@ class GuestRank:
             self._weights.receive()
         full_count = self._loop.advance_to(progress, self._number)
         sums.clear()
-        loss_scale, added_tokens = self._buffers.distribute(), self._padded.added_tokens
+        loss_scale = self._buffers.distribute()
+        added_tokens = self._padded.added_tokens
         passes = partial(self._loop.compute, loss_scale, added_tokens, sums.keep_counts)
         reports = self._reruns.checked(passes, self._model, has_computed=self.has_computed)
         self._padded.check_gradients()
@@ -165,5 +172,6 @@ class GuestRank:
         own = replace(
             own, peak_memory_bytes=peak_memory(torch.device("cuda", torch.cuda.current_device()))
         )
-        member, replica = self._assignment.spec.member, self._assignment.place.replica
+        member = self._assignment.spec.member
+        replica = self._assignment.place.replica
         self._link.send_later(replace(own, member=member, replica=replica))

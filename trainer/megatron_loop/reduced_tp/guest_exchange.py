@@ -43,7 +43,8 @@ class GuestCheck:
     """The hooks with which a full-TP rank checks whether the job could have reduced-TP replicas."""
 
     def __init__(self, assignment: Assignment, link: AgentLink) -> None:
-        self._assignment, self._link = assignment, link
+        self._assignment = assignment
+        self._link = link
         self._state: TrainingState
 
     def state_loaded(self, state: TrainingState) -> None:
@@ -79,7 +80,8 @@ class GuestCheck:
         This finds the obstacles that the command-line flags do not show. Only one rank of each
         pipeline stage runs the check.
         """
-        plan, place = self._assignment.plan, self._assignment.place
+        plan = self._assignment.plan
+        place = self._assignment.place
         is_first = (place.replica, place.slot) == (plan.full_tp_replicas[0], 0)
         if self._assignment.snapshots.why_no_guests or not is_first:
             return ""
@@ -120,7 +122,9 @@ class GuestExchange(GuestCheck):
         soundness: Soundness,
     ) -> None:
         super().__init__(assignment, link)
-        self._rendezvous, self._replicas, self._soundness = rendezvous, replicas, soundness
+        self._rendezvous = rendezvous
+        self._replicas = replicas
+        self._soundness = soundness
         self._gives_orders = assignment.rank == 0
         # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
         self._has_indexes = bool(assignment.snapshots.holders)

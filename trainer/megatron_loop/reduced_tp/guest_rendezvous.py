@@ -29,7 +29,11 @@ from everstep.trainer.megatron_loop.reduced_tp.guest_tables import (
 )
 from everstep.trainer.numerics.rank_result import RankResult
 
-WEIGHTS, FROZEN, BUFFERS, GRADIENTS, SUMS = "weights", "frozen", "buffers", "gradients", "sums"
+WEIGHTS = "weights"
+FROZEN = "frozen"
+BUFFERS = "buffers"
+GRADIENTS = "gradients"
+SUMS = "sums"
 TO_GUESTS: Final = (FROZEN, WEIGHTS, BUFFERS)
 """The kinds of tensors (flows) that full-TP replicas send to reduced-TP guest replicas. The guests
 send all other kinds."""
@@ -71,7 +75,8 @@ class GuestRendezvous:
     """
 
     def __init__(self, store: SignedStore, assignment: Assignment) -> None:
-        self._store, self._assignment = store, assignment
+        self._store = store
+        self._assignment = assignment
         self._orders = 0
         self._questions = 0
         self.spans_stages = bool(assignment.plan.shorter_replicas)
@@ -102,7 +107,8 @@ class GuestRendezvous:
 
     def publish_results(self, results: list[RankResult]) -> None:
         """Answer an order that asks about a step, with the result of each rank of this guest."""
-        plan, place = self._assignment.plan, self._assignment.place
+        plan = self._assignment.plan
+        place = self._assignment.place
         self._questions += 1
         if plan.rank_in_world(place) == 0:
             key = f"results {self._questions} of {place.replica}"
@@ -133,11 +139,14 @@ class GuestRendezvous:
         gradients. Raises GuestUnfit unless every element that this rank receives arrives exactly
         once.
         """
-        plan, own = self._assignment.plan, self._assignment.place
+        plan = self._assignment.plan
+        own = self._assignment.place
         workers = dict(plan.placement)
         places = linked_places(workers, None if self.spans_stages else own.stage)
-        rank, is_guest = places.index(own), self._assignment.guest is not None
-        store, stage = self._store, f"stage {places[0].stage}"
+        rank = places.index(own)
+        is_guest = self._assignment.guest is not None
+        store = self._store
+        stage = f"stage {places[0].stage}"
         table = {flow: [local.block for local in held] for flow, held in flows.items()}
         own_side, other_side = ("guests", "full") if is_guest else ("full", "guests")
         size = sum((plan.guest_of(place.replica) is not None) == is_guest for place in places)

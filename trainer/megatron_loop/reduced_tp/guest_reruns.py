@@ -37,8 +37,12 @@ class GuestReruns:
         votes: Votes,
         rendezvous: GuestRendezvous,
     ) -> None:
-        self._assignment, self._link, self._watch, self._votes = assignment, link, watch, votes
-        self._rendezvous, self._culprits = rendezvous, Culprits(assignment, watch, votes)
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
+        self._votes = votes
+        self._rendezvous = rendezvous
+        self._culprits = Culprits(assignment, watch, votes)
         rerun = assignment.plan.pending_rerun
         self._repeated = rerun.step if rerun else -1
         # A guest does not know when the full replicas need its norms, and they cost it little.
@@ -49,7 +53,9 @@ class GuestReruns:
         self, passes: Callable[[], Reports], model: list[nn.Module], *, has_computed: bool
     ) -> Reports:
         """Run a step's `passes`. If Megatron rejects a result, this never returns."""
-        step, local, self._began = self._watch.step, self._local, self._assignment.spec.clock.now()
+        step = self._watch.step
+        local = self._local
+        self._began = self._assignment.spec.clock.now()
         # The plan may begin before the failed step, and a faulty GPU then fails earlier.
         if is_repeated := step <= self._repeated:
             self._culprits.recorder.start()
@@ -83,7 +89,8 @@ class GuestReruns:
         self._report(found)
 
     def _report(self, found: Suspects) -> NoReturn:
-        spec, step = self._assignment.spec, self._watch.step
+        spec = self._assignment.spec
+        step = self._watch.step
         self._watch.interruption.check()
         rejected = f"Megatron rejected a result of iteration {step + 1} in a guest"
         self._link.send(

@@ -104,8 +104,12 @@ class Culprits:
     """One rank's part in the search. All ranks of its world must call the methods together."""
 
     def __init__(self, assignment: Assignment, watch: Watch, votes: Votes) -> None:
-        self._assignment, self._watch, self._votes = assignment, watch, votes
-        plan, place, context = assignment.plan, assignment.place, assignment.config.megatron.context
+        self._assignment = assignment
+        self._watch = watch
+        self._votes = votes
+        plan = assignment.plan
+        place = assignment.place
+        context = assignment.config.megatron.context
         replicas = assignment.guest.replicas if assignment.guest else plan.full_tp_replicas
         self.recorder = Recorder(replicas.index(place.replica) // context, len(replicas) // context)
         self._root = assignment.logs / "checksums"
@@ -118,7 +122,8 @@ class Culprits:
 
     def narrow(self, kind: AnomalyKind, seen_on: tuple[Member, ...]) -> Suspects:
         """Return the GPUs without which to repeat a step that was wrong again on `seen_on`."""
-        trace, is_finite = self.recorder.trace, kind not in (AnomalyKind.NAN, AnomalyKind.INF)
+        trace = self.recorder.trace
+        is_finite = kind not in (AnomalyKind.NAN, AnomalyKind.INF)
         first = FirstWrong(None) if is_finite else first_overflow(trace)
         own = Sign(self._sender(), first, self._assignment.rank, len(trace))
         signs, why = self._gather([] if first.number is None else [own])
@@ -140,7 +145,9 @@ class Culprits:
         return _all_of(suspects, why) if why else blame(signs, suspects)
 
     def _sender(self) -> Sender:
-        assignment, plan, place = self._assignment, self._assignment.plan, self._assignment.place
+        assignment = self._assignment
+        plan = self._assignment.plan
+        place = self._assignment.place
         return Sender(
             str(assignment.spec.member.device),
             Coordinate(self._group[0], place.stage, assignment.rank),
@@ -150,7 +157,8 @@ class Culprits:
 
     def _with_peers(self, members: tuple[Member, ...]) -> tuple[Member, ...]:
         """Return all workers whose errors can reach `members` before the gradients are reduced."""
-        plan, given = self._assignment.plan, set(members)
+        plan = self._assignment.plan
+        given = set(members)
         own = {place.replica for place, member in plan.placement if member in given}
         groups = filter(own.intersection, self._assignment.replica_groups)
         return tuple(it.member for group in groups for each in group for it in plan.rows[each])
@@ -167,7 +175,8 @@ class Culprits:
         return [each for each in found if isinstance(each, Sign)], next(reasons, "")
 
     def _store(self, suspects: tuple[Member, ...]) -> None:
-        assignment, trace = self._assignment, self.recorder.trace
+        assignment = self._assignment
+        trace = self.recorder.trace
         self._clear()
         self._votes.cast("checksums cleared").result()
         if assignment.spec.member in suspects and not assignment.guest:
@@ -178,7 +187,8 @@ class Culprits:
 
     def _compare(self) -> Iterator[Sign]:
         """Yield a sign for each stored trace with passes that this rank has just repeated."""
-        assignment, right = self._assignment, self.recorder.trace
+        assignment = self._assignment
+        right = self.recorder.trace
         repeated = {it.id for it in right}
         rounding = TOLERANCES[repeatability.precision()].grad_norm
         for sender, step, world_size, trace in self._try_storage(self._read) or ():

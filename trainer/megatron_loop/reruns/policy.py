@@ -70,18 +70,22 @@ class Policy:
         return found._replace(remedy=Remedy.CONTINUE, suspects=())
 
     def _as_chosen(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
-        step, is_finite = reading.point.step, reading.kind not in NOT_FINITE
+        step = reading.point.step
+        is_finite = reading.kind not in NOT_FINITE
         if is_finite and reading.in_a_row > 1:
             diagnosis = Diagnosis.CORRECT
             reason = f"the spike has lasted since iteration {reading.first + 1}"
         elif is_finite and self._skips_before(step):
-            diagnosis, reason = Diagnosis.CORRECT, "the spike goes on after a skipped iteration"
+            diagnosis = Diagnosis.CORRECT
+            reason = "the spike goes on after a skipped iteration"
         elif can_repeat:
             return _REPEAT
         elif not self.settings.enabled:
-            diagnosis, reason = Diagnosis.UNDECIDED, "reruns are off (rerun.enabled)"
+            diagnosis = Diagnosis.UNDECIDED
+            reason = "reruns are off (rerun.enabled)"
         else:
-            diagnosis, reason = Diagnosis.UNDECIDED, "there is no snapshot to repeat the step from"
+            diagnosis = Diagnosis.UNDECIDED
+            reason = "there is no snapshot to repeat the step from"
         found = Verdict(diagnosis, Remedy.HALT, (), reason)
         found = self.applied_to(found, step, may_apply=is_finite, in_a_row=reading.in_a_row)
         return found if found.stops_ranks else None

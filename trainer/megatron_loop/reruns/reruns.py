@@ -69,7 +69,10 @@ class Reruns:
         steps: Progress,
         guest_results: GuestResults,
     ) -> None:
-        self._assignment, self._link, self._watch, self._steps = assignment, link, watch, steps
+        self._assignment = assignment
+        self._link = link
+        self._watch = watch
+        self._steps = steps
         plan = assignment.plan
         self._has_snapshot = assignment.snapshots.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
@@ -119,7 +122,8 @@ class Reruns:
 
     def objection_to(self, reading: Reading, *, can_repeat: bool) -> Verdict | None:
         """Return why a step must be abandoned, if it must. Any thread may ask."""
-        plan, step = self._assignment.plan, reading.point.step
+        plan = self._assignment.plan
+        step = reading.point.step
         # `step_logged` judges a repeated step. Those between the snapshot and it may go wrong anew.
         if step < plan.resume_step or self._pending_at(step):
             return None
@@ -171,7 +175,8 @@ class Reruns:
     def step_checked(self, checked: Checked) -> None:
         """Report the anomaly of a step, if any. If Megatron would exit, this never returns."""
         step, finding, _ = checked
-        pending_rerun, sound_before = self._pending_at(step), step
+        pending_rerun = self._pending_at(step)
+        sound_before = step
         # A rerun has passed only once `step_logged` has seen its loss.
         if finding is Finding.PASSED and (pending_rerun is None or self._judges_losses):
             return
@@ -231,7 +236,8 @@ class Reruns:
 
     def _agree(self, checked: Checked) -> tuple[AnomalyKind, dict[int, Member]]:
         """Poll all ranks, and return the worst kind of anomaly and the ranks that reported one."""
-        assignment, plan = self._assignment, self._assignment.plan
+        assignment = self._assignment
+        plan = self._assignment.plan
         # Guests do not run Megatron's checks, and cast no votes.
         members = dict(
             sorted((plan.megatron_rank(at), worker) for at, worker in plan.whole_placement)
@@ -250,7 +256,8 @@ class Reruns:
         sound_before: int,
         seen: WrongRun | None = None,
     ) -> None:
-        spec, generation = self._assignment.spec, self._assignment.plan.generation
+        spec = self._assignment.spec
+        generation = self._assignment.plan.generation
         anomaly = Anomaly(
             *(generation, spec.member, step, number, kind, *found),
             began_at=self._steps.step_began,

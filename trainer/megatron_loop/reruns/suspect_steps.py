@@ -36,8 +36,11 @@ class SuspectSteps:
         veto: Callable[[Reading], str],
         on_veto: Callable[[Reading, str], None],
     ) -> None:
-        self._votes, self._policy = votes, policy
-        self._objection_to, self._veto, self._on_veto = objection_to, veto, on_veto
+        self._votes = votes
+        self._policy = policy
+        self._objection_to = objection_to
+        self._veto = veto
+        self._on_veto = on_veto
         self._proof: Future[None] = Future()
         self._vetoed = -1
 

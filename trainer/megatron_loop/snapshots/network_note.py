@@ -20,7 +20,8 @@ class NetworkNote:
     """The note that rank 0 prints once, unless the plan continues from a snapshot in memory."""
 
     def __init__(self, assignment: Assignment) -> None:
-        self._assignment, plan = assignment, assignment.snapshots
+        self._assignment = assignment
+        plan = assignment.snapshots
         self._is_due = assignment.rank == 0 and bool(plan.buddies) and not plan.holders
         self._ends: list[float] = []
 
@@ -28,7 +29,8 @@ class NetworkNote:
         """Time a step, and print the note if it is due. `steps_lost` describes `every`."""
         if not self._is_due:
             return
-        node, spec = self._assignment.node, self._assignment.spec
+        node = self._assignment.node
+        spec = self._assignment.spec
         self._ends.append(spec.clock.now())
         if has_committed and len(self._ends) > TIMED_STEPS:
             self._is_due = False

@@ -51,7 +51,9 @@ class Resume:
         self, assignment: Assignment, votes: Votes, own: OwnState, interruption: Interruption
     ) -> None:
         self._interruption = interruption
-        self._assignment, self._votes, self._own = assignment, votes, own
+        self._assignment = assignment
+        self._votes = votes
+        self._own = own
         self._is_update = assignment.snapshots.trial is not None
         self._reader: SnapshotReader | None = None
         self._state: TrainingState

@@ -48,11 +48,13 @@ class SnapshotCost:
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Time the block that makes the optimizer update wait for the copy."""
-        start, self._start_seconds = self._start_seconds, None
+        start = self._start_seconds
+        self._start_seconds = None
         if start is None or torch.cuda.is_current_stream_capturing():
             yield
             return
-        began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+        began = torch.cuda.Event(enable_timing=True)
+        ended = torch.cuda.Event(enable_timing=True)
         began.record(stream := current_stream())
         yield
         ended.record(stream)
@@ -72,6 +74,8 @@ class SnapshotCost:
             wait = began.elapsed_time(ended) / 1000
             waits += wait
             self._recent.append(start + wait)
-        steps, undelayed = self._steps, self._step_seconds - waits
-        self._steps, self._step_seconds = 0, 0.0
+        steps = self._steps
+        undelayed = self._step_seconds - waits
+        self._steps = 0
+        self._step_seconds = 0.0
         return fmean(self._recent) / (undelayed / steps) if self._recent and undelayed > 0 else None

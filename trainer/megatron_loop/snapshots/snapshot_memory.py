@@ -35,8 +35,11 @@ class SnapshotMemory:
     """
 
     def __init__(self, assignment: Assignment, votes: Votes, interruption: Interruption) -> None:
-        self._assignment, self._votes, self._interruption = assignment, votes, interruption
-        self._config, self._node = assignment.config, assignment.node
+        self._assignment = assignment
+        self._votes = votes
+        self._interruption = interruption
+        self._config = assignment.config
+        self._node = assignment.node
         here = (member for member in assignment.world if member.device.node == self._node)
         self._checks = next(here) == assignment.spec.member
         self._own_bytes = self._slot_bytes = 0
@@ -72,7 +75,8 @@ class SnapshotMemory:
         return slots
 
     def _agree_on_slots(self) -> Slots:
-        slots, self.problem = Slots(SLOTS, SLOTS), ""
+        slots = Slots(SLOTS, SLOTS)
+        self.problem = ""
         if self._checks and self._room() < SLOTS * self._slot_bytes:
             held, idle = allocated(self._assignment.snapshots.servers[self._node])
             slots = host_memory.slots_for(self._slot_bytes, self._room() + idle, held)
@@ -93,7 +97,8 @@ class SnapshotMemory:
 
         All ranks call this once they have committed a snapshot in their only buffer.
         """
-        slots, deadline = wanted, time.monotonic() + FREEING_SECONDS
+        slots = wanted
+        deadline = time.monotonic() + FREEING_SECONDS
         while self._checks:
             held, idle = allocated(self._assignment.snapshots.servers[self._node])
             room = self._room() + idle + self._slot_bytes

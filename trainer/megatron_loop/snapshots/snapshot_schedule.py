@@ -36,7 +36,8 @@ from everstep.trainer.megatron_loop.state.state_entries import StateUnsupported
 from everstep.trainer.megatron_loop.votes.votes import Result, Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 
-NO_SNAPSHOTS, NO_OLDER = "no snapshots", "no older snapshots"
+NO_SNAPSHOTS = "no snapshots"
+NO_OLDER = "no older snapshots"
 COST, STEP_SECONDS = "cost ", "step seconds "
 """The starts of the words in which ranks say what a snapshot costs, and how long a step takes."""
 BUFFERS = "buffers "
@@ -60,11 +61,15 @@ class SnapshotSchedule:
         small_state: Callable[[], SmallState],
         proof: Callable[[], Future[Any] | None],
     ) -> None:
-        self._assignment, self._link, self._interruption = assignment, link, watch.interruption
+        self._assignment = assignment
+        self._link = link
+        self._interruption = watch.interruption
         self._watch = watch
         self._votes = votes
         self._replicas: ReplicaCheck
-        self._done, self._small_state, self._proof = done, small_state, proof
+        self._done = done
+        self._small_state = small_state
+        self._proof = proof
         self._memory = SnapshotMemory(assignment, votes, watch.interruption)
         self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
         self._snapshots: Snapshots | None = None
@@ -136,7 +141,8 @@ class SnapshotSchedule:
 
     def wants_checkpoint(self, newest_saved: int) -> bool:
         """Return whether to save now, because no new snapshot will replace the loaded one."""
-        since, restore = self._lacks_memory_since, self._assignment.snapshots.restore
+        since = self._lacks_memory_since
+        restore = self._assignment.snapshots.restore
         return restore is not None and since is not None and newest_saved <= since
 
     # Host memory.
@@ -167,7 +173,8 @@ class SnapshotSchedule:
         self._measures_again = False
         slots = self._memory.still_fitting(self._pace.slots)
         if not slots:
-            snapshots.problem, snapshots.lacks_memory = self._memory.problem, True
+            snapshots.problem = self._memory.problem
+            snapshots.lacks_memory = True
         return [f"{BUFFERS}{slots}"] * (0 < slots < self._pace.slots)
 
     def use_freed_memory(self) -> None:
@@ -357,7 +364,8 @@ class SnapshotSchedule:
 
     def _report_none(self, why: str) -> None:
         self._interruption.check()
-        spec, generation = self._assignment.spec, self._assignment.plan.generation
+        spec = self._assignment.spec
+        generation = self._assignment.plan.generation
         self._link.send(SnapshotInterval(generation, spec.member, self._done(), 1.0, why))
 
 

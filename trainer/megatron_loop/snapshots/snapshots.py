@@ -167,11 +167,15 @@ class Snapshots:
     def __init__(
         self, state: LargeState, memory: Memory, interruption: Interruption, *, are_on: bool = True
     ) -> None:
-        self.are_on, self.problem = are_on, ""
+        self.are_on = are_on
+        self.problem = ""
         self.lacks_memory = False
         """Whether the `problem` is a lack of host memory."""
-        self._state, self._memory, self._interruption = state, memory, interruption
-        self._stream, self._small_stream = stream_for("snapshots"), stream_for("small state")
+        self._state = state
+        self._memory = memory
+        self._interruption = interruption
+        self._stream = stream_for("snapshots")
+        self._small_stream = stream_for("small state")
         on_this_gpu = (torch.cuda.set_device, (torch.cuda.current_device(),))
         self._copier = ThreadPoolExecutor(1, "snapshot-copy", *on_this_gpu)
         self._sender = ThreadPoolExecutor(1, "snapshot-send", *on_this_gpu)
@@ -190,7 +194,9 @@ class Snapshots:
         self._pieces: list[list[Tensor]] = []
         self._entries: list[Entry] = []
         self._bulky: list[Entry] = []
-        self._encoded, self._end_of_regions, self._size = b"", 0, 0
+        self._encoded = b""
+        self._end_of_regions = 0
+        self._size = 0
         self._slots: dict[int, _Slot] = {}
 
     def allocate(self, slots: int, tensors: dict[str, Tensor]) -> None:

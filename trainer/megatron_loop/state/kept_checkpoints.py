@@ -40,8 +40,10 @@ class KeptCheckpoints:
 
     def __init__(self, location: str, loaded: int, check: Callable[[], None]) -> None:
         self._check = check
-        self._location, self._loaded = location, loaded
-        self._record, self._lock = SaveRecord(), threading.Lock()
+        self._location = location
+        self._loaded = loaded
+        self._record = SaveRecord()
+        self._lock = threading.Lock()
         self._stored: bytes | None = None
         """The record as it is on disk, or None until that could be read."""
         self._written: set[int] = set()
@@ -218,7 +220,8 @@ class KeptCheckpoints:
                     self._stored = content
 
     def _read(self, path: Path) -> None:
-        record, stored = self._record, SaveRecord()
+        record = self._record
+        stored = SaveRecord()
         with suppress(FileNotFoundError, msgspec.DecodeError):
             stored = msgspec.json.decode(path.read_bytes(), type=SaveRecord)
         stored.interrupted |= stored.unfinished

@@ -29,7 +29,8 @@ def to_plain(value: Any, tensors: list[torch.Tensor] | None = None) -> Any:
     If `tensors` is given, the tensors are appended to it instead of being copied. Raises TypeError
     for a value that `from_plain` could not rebuild.
     """
-    kind, convert = type(value), partial(to_plain, tensors=tensors)
+    kind = type(value)
+    convert = partial(to_plain, tensors=tensors)
     if kind in _SCALARS or (kind is tuple and _SCALARS.issuperset(map(type, value))):
         return value
     if kind in (torch.Tensor, torch.nn.Parameter) and value.layout is torch.strided:
@@ -46,7 +47,8 @@ def to_plain(value: Any, tensors: list[torch.Tensor] | None = None) -> Any:
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind not in "OV":
         shape = value.shape if isinstance(value, np.ndarray) else None
         return ["numpy", value.dtype.str, shape, value.tobytes().hex()]
-    name, parts = f"{kind.__module__}:{kind.__qualname__}", _parts_of(value)
+    name = f"{kind.__module__}:{kind.__qualname__}"
+    parts = _parts_of(value)
     if parts is None or _class(name) is not kind:
         raise TypeError(f"A snapshot cannot hold a {kind.__qualname__}.")
     return ["object", name, *map(convert, parts)]

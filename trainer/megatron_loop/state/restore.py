@@ -61,7 +61,8 @@ class Restore:
     """
 
     def __init__(self, reader: Reader, rank: int, world_size: int) -> None:
-        self._reader, self.is_resized = reader, reader.world_size != world_size
+        self._reader = reader
+        self.is_resized = reader.world_size != world_size
         middle = (rank + 0.5) * reader.world_size / world_size - 0.5
         if rank == world_size - 1:
             # Only the index of the last rank has the losses of steps that are not yet reported.
@@ -149,7 +150,8 @@ class Restore:
             is_next = runs and offset < runs[-1].stop + ALIGNMENT
             run = runs.pop() if is_next else range(offset, offset)
             runs.append(range(run.start, max(run.stop, offset + into.nbytes)))
-        memory, base = buffer.numpy().data, batch[0].offset // BATCH_BYTES * BATCH_BYTES
+        memory = buffer.numpy().data
+        base = batch[0].offset // BATCH_BYTES * BATCH_BYTES
         self._reader.read(rank, [(r.start, memory[r.start - base : r.stop - base]) for r in runs])
         arrived = {}
         for offset, into, name, start in batch:
@@ -167,7 +169,8 @@ class Restore:
 
     def _segments_of(self, region: Region) -> Iterator[tuple[int, _Segment]]:
         whole = Range(region.start, region.start + region.values.numel())
-        missing, seen = [whole] if whole.stop > whole.start else [], 0
+        missing = [whole] if whole.stop > whole.start else []
+        seen = 0
         entries = self._entries[region.parameter]
         while missing:
             if seen == len(entries):
@@ -179,7 +182,8 @@ class Restore:
                 continue
             held = Range(entry.start, entry.start + entry.count)
             for gap in missing:
-                start, stop = max(gap.start, held.start), min(gap.stop, held.stop)
+                start = max(gap.start, held.start)
+                stop = min(gap.stop, held.stop)
                 if start < stop:
                     offset = entry.offset + (start - held.start) * region.values.itemsize
                     into = region.values[start - whole.start : stop - whole.start]

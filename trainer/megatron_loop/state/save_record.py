@@ -60,7 +60,8 @@ class SaveRecord(msgspec.Struct):
             self.before_extra = tracked
         if saved in self.extra:
             return 0
-        displaced, self.before_extra = self.before_extra, 0
+        displaced = self.before_extra
+        self.before_extra = 0
         # After a rollback, it may be one that the job has abandoned.
         return displaced if displaced <= tracked else 0
 

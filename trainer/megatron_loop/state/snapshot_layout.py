@@ -131,7 +131,8 @@ def in_segments(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
     segments: dict[int, list[Tensor]] = {}
     offset = 0
     for tensor in tensors:
-        done, size = 0, tensor.itemsize
+        done = 0
+        size = tensor.itemsize
         while done < tensor.numel():
             number, used = divmod(offset + done * size, SEGMENT_BYTES)
             part = tensor[done : done + (SEGMENT_BYTES - used) // size]
@@ -153,7 +154,9 @@ def divide(sizes: Sequence[int], part: int, parts: int) -> Iterator[range]:
     rank small.
     """
     total = sum(sizes)
-    begin, end = total * part // parts, total * (part + 1) // parts
+    begin = total * part // parts
+    end = total * (part + 1) // parts
     for size in sizes:
         yield range(max(begin, 0), min(end, size))
-        begin, end = begin - size, end - size
+        begin = begin - size
+        end = end - size

@@ -89,14 +89,16 @@ def first_difference(trace: Sequence[Pass], right: Sequence[Pass], tolerance: fl
 
     An error near the relative `tolerance` counts as foreign, since it may have grown on its way.
     """
-    known, clear = {each.id: each for each in right}, max(LEAST_ERROR, CLEARLY * tolerance)
+    known = {each.id: each for each in right}
+    clear = max(LEAST_ERROR, CLEARLY * tolerance)
     for start, each in _numbered(trace):
         if (other := known.get(each.id)) is None:
             continue
         if other.is_foreign != each.is_foreign:
             return FirstWrong(start, is_foreign=True)
         with np.errstate(invalid="ignore"):
-            errors, norms = _norms(each.sums - other.sums), _norms(other.sums)
+            errors = _norms(each.sums - other.sums)
+            norms = _norms(other.sums)
         for at in map(int, np.flatnonzero(errors > np.where(each.is_exact, 0, tolerance * norms))):
             is_small = bool(errors[at] <= clear * norms[at])
             return FirstWrong(start + at, each.is_foreign[at] or is_small)

@@ -33,7 +33,9 @@ class Soundness:
         self, assignment: Assignment, store: SignedStore, interruption: Interruption
     ) -> None:
         self._is_needed = assignment.config.megatron.may_stay
-        self._store, self._interruption, self._rank = store, interruption, assignment.rank
+        self._store = store
+        self._interruption = interruption
+        self._rank = assignment.rank
         voters = assignment.world_size
         self._guests = range(voters + self._rank, len(assignment.plan.placement), voters)
         """The guests' ranks for which this rank waits."""
@@ -47,7 +49,8 @@ class Soundness:
         """
         if not self._is_needed:
             return lambda: None
-        keys, self._unvouched = self._unvouched, []
+        keys = self._unvouched
+        self._unvouched = []
         return partial(
             self._vouch, torch.cuda.current_device(), current_stream().record_event(), keys
         )

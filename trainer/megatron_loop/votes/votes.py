@@ -72,9 +72,12 @@ class Votes:
         vouching: Callable[[], Callable[[], object]] = lambda: lambda: None,
         node: Node | None = None,
     ) -> None:
-        self._vouching, self._node = vouching, node
+        self._vouching = vouching
+        self._node = node
         self._vouched: Future[object] | None = None
-        self._store, self._rank, self._world_size = store, rank, world_size
+        self._store = store
+        self._rank = rank
+        self._world_size = world_size
         self._thread = ThreadPoolExecutor(1, "votes")
         self._number = 0
         self._vote_before = ""
@@ -118,7 +121,8 @@ class Votes:
         vouched.result()
         # The number keeps the ballots of an earlier vote with the same name from being valid.
         self._number += 1
-        vote, is_last_rank = f"{name}/{self._number}", self._rank == self._world_size - 1
+        vote = f"{name}/{self._number}"
+        is_last_rank = self._rank == self._world_size - 1
         peak_memory = max(peak_memory, self.peak_memory)
         ballot = _Ballot(self._rank, words, news() if is_last_rank else b"", peak_memory)
         if self._node is None:
@@ -132,7 +136,8 @@ class Votes:
     def _vote_on_node(self, vote: str, ballot: _Ballot, node: Node) -> bytes:
         if node.ranks == 1:
             return self._vote_in_world(vote, replace(ballot, voter=node.number), node.nodes)
-        store, group = node.store, f"node {node.number}"
+        store = node.store
+        group = f"node {node.number}"
         if _arrive(store, f"{vote}/{group}", ballot) < node.ranks:
             if not (result := store.get(f"{vote}/{group}/result")):
                 raise dist.DistStoreError("The rank that voted for this node got no result.")
@@ -148,10 +153,12 @@ class Votes:
         return result
 
     def _vote_in_world(self, vote: str, ballot: _Ballot, voters: int) -> bytes:
-        store, counted = self._store, list[str]()
+        store = self._store
+        counted = list[str]()
         while True:
             number = ballot.voter // GROUP_SIZE
-            group, size = f"{voters}/{number}", min(GROUP_SIZE, voters - number * GROUP_SIZE)
+            group = f"{voters}/{number}"
+            size = min(GROUP_SIZE, voters - number * GROUP_SIZE)
             if _arrive(store, f"{vote}/{group}", ballot) < size:
                 result = store.get(f"{vote}/result")
                 break

@@ -72,8 +72,10 @@ class Isolation:
     """
 
     def __init__(self) -> None:
-        self.refusal, self.is_active = "", True
-        self._thread, self._undo = _Thread(), ExitStack()
+        self.refusal = ""
+        self.is_active = True
+        self._thread = _Thread()
+        self._undo = ExitStack()
         self._earlier_threads = {*threading.enumerate()}
         # The directory is not settled yet, since the script may set TMPDIR.
         self._undo.enter_context(patch.object(tempfile, "tempdir", tempfile.tempdir))
@@ -145,7 +147,8 @@ class Isolation:
     def _discard_output(self) -> None:
         _flush_output()
         for stream in STDOUT, STDERR:
-            real, stand_in = os.dup(stream), _stand_in_for("its output")
+            real = os.dup(stream)
+            stand_in = _stand_in_for("its output")
             os.dup2(stand_in, stream)
             os.close(stand_in)
             self._undo.callback(os.close, real)
@@ -202,7 +205,8 @@ class Isolation:
 
     @contextmanager
     def _exempt(self) -> Iterator[None]:
-        before, self._thread.is_exempt = self._thread.is_exempt, True
+        before = self._thread.is_exempt
+        self._thread.is_exempt = True
         try:
             yield
         finally:
@@ -269,7 +273,9 @@ class _Intercepted:
         self, isolation: Isolation, plain: Callable[..., Any], handler: Callable[..., Any]
     ) -> None:
         update_wrapper(self, plain)
-        self._isolation, self._plain, self._handler = isolation, plain, handler
+        self._isolation = isolation
+        self._plain = plain
+        self._handler = handler
 
     def __call__(self, /, *given: Any, **named: Any) -> Any:
         if self._isolation.is_active:

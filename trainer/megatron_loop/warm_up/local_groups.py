@@ -124,7 +124,8 @@ class LocalGroup(dist.ProcessGroup):
 
     def __init__(self, rank: int, size: int, peers: Peers) -> None:
         super().__init__(rank, size)  # type: ignore[call-arg]
-        self._rank, self._peers = rank, peers
+        self._rank = rank
+        self._peers = peers
 
     def rank(self) -> int:
         self._peers.check_alone()
@@ -212,7 +213,8 @@ class LocalGroup(dist.ProcessGroup):
             self.reduce_scatter_single(*pair)
 
     reduce = allreduce_coalesced = allreduce
-    gather, reduce_scatter = allgather, scatter
+    gather = allgather
+    reduce_scatter = scatter
     monitored_barrier = _start_coalescing = _end_coalescing = barrier
     _set_sequence_number_for_group = barrier
     # These are the names before torch 2.13.
@@ -226,7 +228,8 @@ class LocalGroup(dist.ProcessGroup):
 
 def _fill(output: Tensor, source: Tensor) -> None:
     """Fill `output` with copies of `source`, which may be a part of it, and allocate nothing."""
-    flat, pattern = output.data.view(-1), source.data.flatten()
+    flat = output.data.view(-1)
+    pattern = source.data.flatten()
     if not len(pattern):
         flat.zero_()
         return

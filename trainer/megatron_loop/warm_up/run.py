@@ -54,7 +54,8 @@ def ranks_to_play(config: RunConfig) -> list[int]:
     Rank 0 comes first, because the others need its broadcasts. All have TP rank 0, and so get their
     batches from the data set and not from a peer.
     """
-    parallel, megatron = config.parallel, config.megatron
+    parallel = config.parallel
+    megatron = config.megatron
     stage_ranks = parallel.tensor * (megatron.adjacent_replicas or parallel.replicas)
     modules = [(it.first, it.stages, it.width * it.replicas) for it in megatron.modules]
     return sorted(

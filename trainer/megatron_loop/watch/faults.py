@@ -36,7 +36,8 @@ class RankFaults:
     """Fires the injected faults of one rank. It implements `fault_points.FaultInjector`."""
 
     def __init__(self, gpu: Gpu, assignment: Assignment, link: AgentLink) -> None:
-        self._link, self._now = link, assignment.spec.clock.now
+        self._link = link
+        self._now = assignment.spec.clock.now
         self._cycles = self._added_milliseconds = 0.0
         save = assignment.config.checkpoint.location
         self._storage = StorageFaults(assignment.logs.parent, save, self._now)
@@ -93,7 +94,8 @@ class RankFaults:
         if fault is None or torch.cuda.is_current_stream_capturing():
             return work()
         self._cycles = self._cycles or cycles_per_millisecond()
-        began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+        began = torch.cuda.Event(enable_timing=True)
+        ended = torch.cuda.Event(enable_timing=True)
         added_before = self._added_milliseconds
         began.record()
         result = work()

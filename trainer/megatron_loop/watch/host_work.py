@@ -28,7 +28,9 @@ class HostWork:
 
     def is_under_way(self) -> bool:
         """Return whether one has computed since the last call, or waits for I/O or a program."""
-        before, self._ticks, is_active = self._ticks, {}, False
+        before = self._ticks
+        self._ticks = {}
+        is_active = False
         for thread in Path("/proc", self._pid, "task").iterdir():
             # A thread may end, and a sandbox may hide its system call.
             with suppress(OSError):

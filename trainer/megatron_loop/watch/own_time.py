@@ -27,7 +27,8 @@ class OwnTime:
 
     def __init__(self) -> None:
         self._samples: list[_Sample] | None = None
-        self._calls, self._stride = 0, 1
+        self._calls = 0
+        self._stride = 1
 
     def step_begins(self) -> None:
         """Start timing a sample of the attention calls in a new step.
@@ -44,7 +45,8 @@ class OwnTime:
         is_turn = self._calls % self._stride == 0 and len(samples) < SAMPLES
         if not is_turn or torch.cuda.is_current_stream_capturing():
             return work()
-        began, ended = torch.cuda.Event(enable_timing=True), torch.cuda.Event(enable_timing=True)
+        began = torch.cuda.Event(enable_timing=True)
+        ended = torch.cuda.Event(enable_timing=True)
         began.record(stream := current_stream())
         result = work()
         ended.record(stream)
@@ -57,7 +59,8 @@ class OwnTime:
         Call that function in a background thread. It returns the fewest seconds that a unit of
         work took, or 0 if no call was timed.
         """
-        samples, self._samples = self._samples or [], None
+        samples = self._samples or []
+        self._samples = None
         return partial(_shortest, samples)
 
 

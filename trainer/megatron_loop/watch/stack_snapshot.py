@@ -89,7 +89,8 @@ class Locator:
         self._host_work = HostWork()
         self._thread = ThreadPoolExecutor(1, "gpu-idle", lambda: torch.cuda.set_device(gpu()))
         self._drained: Future[None] | None = None
-        self._asking, self._is_capturing = threading.Lock(), False
+        self._asking = threading.Lock()
+        self._is_capturing = False
         around(torch.cuda.CUDAGraph, "capture_begin", self._begin_capture)
         around(torch.cuda.CUDAGraph, "capture_end", self._end_capture)
 
@@ -113,7 +114,8 @@ class Locator:
         shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
         if not has_lasted:
             self._drained, self._host_work = None, HostWork()
-        now, begun = time.monotonic(), status.collectives_begun()
+        now = time.monotonic()
+        begun = status.collectives_begun()
         is_in_collective = any(map(_IN_COLLECTIVE.search, frames))
         is_pending = has_lasted and not is_reading and (is_in_collective or not self._is_gpu_idle())
         is_waiting = not is_reading and (
@@ -134,7 +136,8 @@ class Locator:
         is_same_wait = begun == self._begun and (
             is_pending if has_lasted else frames == self._frames
         )
-        self._frames, self._begun = frames, begun
+        self._frames = frames
+        self._begun = begun
         exceeded = self.timer.exceeded(status.timeouts(), now, has_moved=not is_same_wait)
         return replace(
             identity,

@@ -81,10 +81,13 @@ class RankLog(ActivityLog):
         timeout: Callable[[], float] = float,
         longest_timeout: Callable[[], float] = float,
     ) -> None:
-        member, now = assignment.spec.member, time.monotonic()
+        member = assignment.spec.member
+        now = time.monotonic()
         super().__init__(member.device, member.incarnation, now)
         self.identity = identity_of(assignment)
-        self._patience, self._timeout, self._beating = patience, timeout, threading.Lock()
+        self._patience = patience
+        self._timeout = timeout
+        self._beating = threading.Lock()
         self._longest_timeout = longest_timeout
         self.reported_patience = 0.0
         self.reads_since: float | None = None
@@ -147,8 +150,11 @@ class Watch:
     def __init__(
         self, gpu: Gpu, assignment: Assignment, link: AgentLink, index: Callable[[], int]
     ) -> None:
-        self._link, self._index, spec = link, index, assignment.spec
-        self._faults, self._own_time = RankFaults(gpu, assignment, link), OwnTime()
+        self._link = link
+        self._index = index
+        spec = assignment.spec
+        self._faults = RankFaults(gpu, assignment, link)
+        self._own_time = OwnTime()
         self._profiler = Profiler(spec, link, has_gpu=True)
         self._locator = Locator(index, spec.health.heartbeat_seconds)
         self._log = RankLog(
@@ -176,7 +182,8 @@ class Watch:
         self._waits = Waits(self._log.read, self._step_returned)
         self._in_step_since: float | None = None
         self.step = self._next_step = assignment.plan.resume_step
-        self._steps_begun, self._has_nccl_failed = 0, False
+        self._steps_begun = 0
+        self._has_nccl_failed = False
         self._caught_up_at = 0.0
         """When the rank was last seen preparing what other ranks may have had ready."""
         self._activity = Activity.REBUILD
@@ -191,7 +198,8 @@ class Watch:
         """Drop what belongs to the plan that has ended, and report that the rank is idle."""
         self.show(Activity.AWAITING_PLAN)
         self._profiler.plan_ends()
-        self._own_time, self._locator.stream = OwnTime(), None
+        self._own_time = OwnTime()
+        self._locator.stream = None
         self._fault_points = None
         # The callbacks of the old one refer to the plan's objects.
         self.interruption = Interruption()
@@ -236,7 +244,8 @@ class Watch:
             # Megatron may have lowered the timeouts, which the next long wait reads again.
             self._locator.timer.longest_timeout = 0.0
             self._own_time.step_begins()
-        now, generation = time.monotonic(), self._assignment.plan.generation
+        now = time.monotonic()
+        generation = self._assignment.plan.generation
         self._log.begin(activity, self.step, now, generation=generation, cold=self._is_cold)
         debug_log.debug("step %d: %s", self.step, activity)
         self._activity = activity
@@ -290,7 +299,8 @@ class Watch:
 
     def _step_returned(self) -> None:
         self._log.note_progress()
-        began, self._in_step_since = self._in_step_since, None
+        began = self._in_step_since
+        self._in_step_since = None
         # With very short steps, the extra heartbeats would outnumber the regular ones.
         if began and time.monotonic() - began >= self._assignment.spec.health.heartbeat_seconds:
             self._report_patience()
@@ -347,7 +357,8 @@ class Watch:
         Checkpoint saves have no learned deadline, because the speed of a file system varies too
         much.
         """
-        health, is_saving = self._assignment.spec.health, self._activity is Activity.SAVING
+        health = self._assignment.spec.health
+        is_saving = self._activity is Activity.SAVING
         is_unlearned = is_saving or self._is_cold
         least = health.progress_initial_seconds if is_unlearned else health.progress_floor_seconds
         least = min(least, self._megatrons_timeout)

@@ -78,8 +78,10 @@ class _Command:
     """One run of the command, with all the processes that it starts."""
 
     def __init__(self, worker: Connection, gpu: Gpu, assignment: Assignment) -> None:
-        self._worker, self._link = worker, AgentLink(worker)
-        self._gpu, self._assignment = gpu.index, assignment
+        self._worker = worker
+        self._link = AgentLink(worker)
+        self._gpu = gpu.index
+        self._assignment = assignment
         self._sender = assignment.plan.generation, assignment.spec.member
         self._faults = RankFaults(gpu, assignment, self._link)
         self._pid = self._output_begins = 0
@@ -103,7 +105,8 @@ class _Command:
 
     def _start(self) -> WorkerMessage | None:
         """Start the command, or return why this rank cannot."""
-        assignment, script = self._assignment, self._assignment.config.script.called
+        assignment = self._assignment
+        script = self._assignment.config.script.called
         assert script is not None
         setproctitle(assignment.title)
         print(mark_of(assignment.rank, assignment.plan.generation, TRAINS), flush=True)

@@ -94,7 +94,8 @@ def _recency(checkpoint: Path) -> tuple[list[int], list[list[int]], int, Path]:
 
 def share(assignment: Assignment, arguments: Sequence[str] | None) -> None:
     """Give the other ranks the arguments, or None if they must not start. Raises RendezvousLost."""
-    agent, token = assignment.plan.rendezvous, assignment.spec.token
+    agent = assignment.plan.rendezvous
+    token = assignment.spec.token
     try:
         with closing(MessageConnection(agent, token, FOREVER.total_seconds())) as connection:
             connection.ask(Put(_key(assignment), msgspec.json.encode(arguments)))

@@ -28,7 +28,8 @@ def run_until_exec(
     If this time the script ends or turns to its peers without one, it starts over through
     `run_as_rank`, so that it never trains or fails unobserved.
     """
-    start, folder = Exec((), script, dict(os.environ)), Path.cwd()
+    start = Exec((), script, dict(os.environ))
+    folder = Path.cwd()
 
     def start_over(_: object = None) -> NoReturn:
         print("everstep: The script made no exec of Python this time, so it starts again.")

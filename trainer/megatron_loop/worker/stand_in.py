@@ -29,7 +29,8 @@ class StandIn:
     """
 
     def __init__(self, interval: float, patience: float = 0.0) -> None:
-        self._interval, self._patience = interval, patience
+        self._interval = interval
+        self._patience = patience
         self._heard: tuple[Heartbeat, float] | None = None
         self._looked_at = self._cpu_seconds = 0.0
 
@@ -43,7 +44,8 @@ class StandIn:
         `cpu_seconds` is the CPU time that the rank has used since it started.
         """
         is_busy = cpu_seconds - self._cpu_seconds >= LEAST_CPU_SHARE * (now - self._looked_at)
-        self._looked_at, self._cpu_seconds = now, cpu_seconds
+        self._looked_at = now
+        self._cpu_seconds = cpu_seconds
         if self._heard is None or not is_busy:
             return None
         last, heard_at = self._heard

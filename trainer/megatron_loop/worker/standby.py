@@ -128,7 +128,8 @@ class Standby:
 
     def _use_code(self, worker: Connection) -> None:
         """Switch to the job's present code, in a new interpreter if this one is unfit."""
-        before, code = snapshot.current(), self.code
+        before = snapshot.current()
+        code = self.code
         assert before is not None
         if before is not code:
             imports = before.imports, code.imports
@@ -171,10 +172,8 @@ class Standby:
             )
 
         assert config.script.called is not None
-        follow, run_as_rank = (
-            partial(restart, self.execs + 1),
-            partial(restart, self.code.start.execs),
-        )
+        follow = partial(restart, self.execs + 1)
+        run_as_rank = partial(restart, self.code.start.execs)
         run_until_exec(config.script.called, follow, run_as_rank)
 
     def _restart_interpreter(self, worker: Connection, made: Exec | None = None) -> NoReturn:

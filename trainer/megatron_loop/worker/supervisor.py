@@ -120,7 +120,9 @@ class Supervisor:
     """
 
     def __init__(self, agent: Connection, spec: WorkerSpec, config: RunConfig) -> None:
-        self._agent, self._spec, self._config = agent, spec, config
+        self._agent = agent
+        self._spec = spec
+        self._config = config
         grace_seconds = min(GRACE_SECONDS, spec.health.quiesce_timeout_seconds / 2)
         self._has_hooks = self._may_preload = not config.megatron.why_no_hooks
         self._restarts = restarts.Restarts(
@@ -200,7 +202,8 @@ class Supervisor:
 
     def _serve(self, timeout: float) -> bool:
         """Handle the next event, and return whether the worker continues."""
-        rank, ready = self._rank, select.poll()
+        rank = self._rank
+        ready = select.poll()
         ready.register(self._agent, select.POLLIN)
         if rank is not None:
             ready.register(rank.sentinel, select.POLLIN)
@@ -323,7 +326,8 @@ class Supervisor:
         self._send(WorkerHeartbeat(self._log.heartbeat(time.monotonic())))
 
     def _decide(self, *events: restarts.Event) -> None:
-        was_running, now = self._is_running, self._spec.clock.now()
+        was_running = self._is_running
+        now = self._spec.clock.now()
         reports: list[WorkerMessage] = []
         for effect in (it for event in events for it in self._handle(event, now)):
             match effect:
@@ -397,7 +401,8 @@ class Supervisor:
         if self._standby is not None and self._standby.has_ended:
             self._standby.join()
             self._standby = None
-        self._rank, self._standby = self._fork_standby(), None
+        self._rank = self._fork_standby()
+        self._standby = None
         self._tell_rank(start)
 
     def _fork_standby(self) -> Child:
@@ -408,7 +413,9 @@ class Supervisor:
         return self._standby
 
     def _next_standby(self) -> Standby:
-        config, plan, code = self._config, self._plans.newest(), snapshot.current()
+        config = self._config
+        plan = self._plans.newest()
+        code = snapshot.current()
         assert code is not None, "Every script has a snapshot."
         files = plan.snapshots.changed_files if plan and plan.snapshots else b""
         wrapper = config.script.wrapper
@@ -418,7 +425,8 @@ class Supervisor:
         """Replace the TCPStore. All ranks wait for the new one, so it comes first."""
         store = None
         if hosts_store(assignment):
-            store, self._next_store = self._next_store or Child(host_store, self._connections), None
+            store = self._next_store or Child(host_store, self._connections)
+            self._next_store = None
             # `_check_store` notices if the process has died.
             with suppress(OSError):
                 store.connection.send(assignment)
@@ -484,7 +492,8 @@ class Supervisor:
 
     def _cpu_seconds(self, rank: Child) -> float:
         """Return a rank's CPU time. Behind a wrapper, Python may be any of its descendants."""
-        first, seconds = psutil.Process(rank.pid), 0.0
+        first = psutil.Process(rank.pid)
+        seconds = 0.0
         below = first.children(recursive=True) if self._config.script.wrapper else ()
         for process in first, *below:
             with suppress(psutil.NoSuchProcess):
@@ -529,7 +538,8 @@ def _checked_gpu(spec: WorkerSpec, config: RunConfig) -> _CheckedGpu:
     if index is None:
         if not config.megatron.why_no_hooks:
             raise RuntimeError("Megatron's loop needs GPUs, but torch sees none here.")
-        index, device = spec.member.device.index, torch.device("cpu")
+        index = spec.member.device.index
+        device = torch.device("cpu")
     else:
         torch.cuda.set_device(device := torch.device("cuda", index))
     defect = find_defect(spec, config, getattr(torch, config.train.dtype), device)

@@ -33,7 +33,8 @@ class UpdateChecker:
             die_after(seconds)
             connection.send(resolve_name(CHECK)(config, order))
 
-        self._id, self._seconds = order.request.id, seconds
+        self._id = order.request.id
+        self._seconds = seconds
         self.child = Child(main, others)
 
     def result(self) -> UpdateChecked:

@@ -81,7 +81,8 @@ def from_csv(lines: list[str]) -> list[Record]:
 
 def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
     """Return the header's line number, separator and cells."""
-    closest, fewest = 1, list(_REQUIRED)
+    closest = 1
+    fewest = list(_REQUIRED)
     for line in range(1, min(len(lines), _LAST_HEADER_LINE) + 1):
         for separator in ",;\t|":
             # A title need not be valid CSV.
@@ -91,7 +92,8 @@ def _find_header(lines: list[str]) -> tuple[int, str, list[str]]:
                 if not (missing := [name for name in _REQUIRED if name not in columns]):
                     return line, separator, cells
                 if len(missing) < len(fewest):
-                    closest, fewest = line, missing
+                    closest = line
+                    fewest = missing
     cause = f"This line lacks {', '.join(fewest)}" if any(lines) else "The file is empty"
     raise LineError(
         closest,
@@ -126,7 +128,8 @@ def _rows(lines: list[str], first: int, separator: str) -> Iterator[tuple[int, l
     """Yield each row's line number and cells, starting with line number `first`."""
     # Only a row with an open quote runs on into the added empty line.
     rest = chain((lines[at] for at in range(first - 1, len(lines))), [""])
-    reader, line = csv.reader(rest, delimiter=separator, skipinitialspace=True), first
+    reader = csv.reader(rest, delimiter=separator, skipinitialspace=True)
+    line = first
     try:
         for cells in reader:
             if cells and first + reader.line_num > len(lines) + 1:

@@ -58,15 +58,20 @@ def from_json(text: str) -> list[Record]:
 def _decode(text: str) -> Iterator[tuple[int, Any]]:
     """Decode the events one by one, to yield each with its line number."""
     decoder = json.JSONDecoder(object_hook=lambda each: {keyword(k): v for k, v in each.items()})
-    at, line, counted, in_array = 0, 1, 0, False
+    at = 0
+    line = 1
+    counted = 0
+    in_array = False
     while (gap := _GAP.match(text, at)) and ((at := gap.end()) < len(text) or in_array):
         if text.startswith("]" if in_array else "[", at):
-            at, in_array = at + 1, not in_array
+            at = at + 1
+            in_array = not in_array
             # A second array continues the trace, but a note below the last one is ignored.
             if not in_array and not re.match(r"[\s,\[]*\{", text[at:]):
                 return
             continue
-        line, counted = line + text.count("\n", counted, at), at
+        line = line + text.count("\n", counted, at)
+        counted = at
         try:
             event, at = decoder.raw_decode(text, at)
         except json.JSONDecodeError as error:

@@ -98,7 +98,8 @@ def _as_date(text: str) -> dict[str, datetime]:
     with suppress(ValueError):
         if re.match(r"\d{4}-", text):
             return dict.fromkeys(_DATES, datetime.fromisoformat(text))
-    text, clock = re.sub(r"(UTC|GMT)$", "Z", text.upper().replace(", ", " ")), time()
+    text = re.sub(r"(UTC|GMT)$", "Z", text.upper().replace(", ", " "))
+    clock = time()
     if match := _TIME_OF_DAY.search(text):
         hour, minutes, half, zone = match.groups("")
         hours = int(hour) % 12 + 12 * (half == "PM") if half else int(hour)

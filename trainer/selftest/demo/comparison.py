@@ -104,7 +104,8 @@ def _stretches(torchrun: Mapping[int, float], run: EverstepRun) -> Iterator[Stre
         for entry in run.journal
         if entry["event"] == "failure" and entry.get("fault")
     }
-    before, tolerance = None, 0.0
+    before = None
+    tolerance = 0.0
     for generation, group in groupby(run.steps, lambda line: line["generation"]):
         lines = list(group)
         degrees = tuple(stages[0] for stages in lines[0]["degrees"])

@@ -73,7 +73,9 @@ def run_and_compare(runs: Path, limit_seconds: float = LIMIT_SECONDS) -> Compari
     Raises RunRefused if that directory cannot be used, and RunError if a job fails or takes longer
     than `limit_seconds`.
     """
-    files, run_dir, reference = runs / FILES, runs / RUN, runs / REFERENCE
+    files = runs / FILES
+    run_dir = runs / RUN
+    reference = runs / REFERENCE
     script = f"{quoted(files / 'pretrain.py')} $ARGS"
     with _prepared(runs), scratch_folder() as scratch, no_offspring():
         # A process that is killed cannot remove its own temporary files.
@@ -102,7 +104,8 @@ def run_and_compare(runs: Path, limit_seconds: float = LIMIT_SECONDS) -> Compari
             (files / PAUSE).unlink()
             job.follow()
 
-    journal, steps = read_lines(run_dir / "journal.jsonl"), read_lines(run_dir / "steps.jsonl")
+    journal = read_lines(run_dir / "journal.jsonl")
+    steps = read_lines(run_dir / "steps.jsonl")
     return compare(stock.losses, healthy.losses, EverstepRun(read_summary(run_dir), journal, steps))
 
 

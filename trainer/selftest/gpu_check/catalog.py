@@ -28,7 +28,8 @@ ALIASES = {
 
 def select(texts: Sequence[str]) -> dict[str, Check]:
     """Return the checks whose names have one of the `texts`, or all if there is no text."""
-    checks, chosen = _checks(), set[str]()
+    checks = _checks()
+    chosen = set[str]()
     for text in texts or [""]:
         names = {name for name in checks if text in name or text in ALIASES.get(name, "")}
         if not names:

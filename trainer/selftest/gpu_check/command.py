@@ -24,7 +24,8 @@ from everstep.trainer.selftest.gpu_check.session import (
 from everstep.trainer.selftest.offspring import no_offspring
 from everstep.trainer.selftest.ranks import rank_server
 
-LIMIT_SECONDS, EMULATED_LIMIT_SECONDS = 1490.0, 3600.0
+LIMIT_SECONDS = 1490.0
+EMULATED_LIMIT_SECONDS = 3600.0
 EMULATED_GPUS = 4
 RUNS = Path("runs")
 NO_GPU = "torch finds no NVIDIA GPU on this machine. Add --cpu to use emulated GPUs."
@@ -66,7 +67,8 @@ def _run(only: Sequence[str], results: Results, deadline: float) -> None:
     from everstep.trainer.selftest.gpu_check.catalog import select
     from everstep.trainer.selftest.gpu_check.machine import look
 
-    checks, folder = select(only), results.folder
+    checks = select(only)
+    folder = results.folder
     progress(f"Runs and logs are in {folder}.")
     if not launchers.has_megatron_training():
         progress(f"Most checks need {launchers.NEEDED}, and are skipped. {remedies.MEGATRON}")

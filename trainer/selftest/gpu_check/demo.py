@@ -22,7 +22,8 @@ def on_real_gpus(session: Session) -> Iterator[Row]:
     if missing := missing_packages(OLDEST_MEGATRON):
         yield needs(*missing[0])
         return
-    folder, limit = session.folder / "demo", session.limit_seconds
+    folder = session.folder / "demo"
+    limit = session.limit_seconds
     with redirect_stdout(sys.stderr):
         comparison = run_and_compare(folder, limit)
     what = "torchrun's losses through a kill, a lost GPU and its return"

@@ -87,7 +87,8 @@ def run(
 ) -> Records:
     """Run a job to its end, and keep its files except the checkpoints. Raises RunError."""
     folder.mkdir(parents=True)
-    records, log = folder / "records.jsonl", folder / "log"
+    records = folder / "records.jsonl"
+    log = folder / "log"
     line = [sys.executable, *launcher.arguments(folder)]
     words = script_line(ranks, records, launcher.flags, *flags, spares=launcher.spares)
     path = filter(None, (os.environ.get("PYTHONPATH"), launcher.packages))

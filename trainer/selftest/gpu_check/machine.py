@@ -13,7 +13,8 @@ from everstep.trainer.config.versions import installed_version
 from everstep.trainer.selftest.gpu_check.session import Machine, is_emulated
 from everstep.trainer.selftest.ranks import give, run_forked
 
-FP8_CAPABILITY, FP4_CAPABILITY = (8, 9), (10, 0)
+FP8_CAPABILITY = (8, 9)
+FP4_CAPABILITY = (10, 0)
 
 
 def look(server: ForkServer, folder: Path) -> Machine:

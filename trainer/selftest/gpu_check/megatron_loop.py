@@ -27,7 +27,8 @@ from everstep.trainer.selftest.gpu_check.session import (
 from everstep.trainer.verify.report import Report, Result, Trial
 from everstep.trainer.verify.table import TITLES
 
-MOST_GPUS, MOST_EMULATED_GPUS = 8, 2
+MOST_GPUS = 8
+MOST_EMULATED_GPUS = 2
 JOBS = 5
 """The most jobs that one `everstep verify` runs."""
 MOST_MEMORY = 1.01
@@ -203,10 +204,13 @@ def block_scaled(session: Session, name: str) -> Iterator[Row]:
 
 def rarer_state(session: Session, name: str) -> Iterator[Row]:
     """Check that a job of `RARER_STATE` survives a kill."""
-    can_run, needed, remedy = launchers.has_engine(), "a GPU", remedies.ENGINE
+    can_run = launchers.has_engine()
+    needed = "a GPU"
+    remedy = remedies.ENGINE
     if "FP8" in name:
         can_run = session.machine.has_fp8 and not session.machine.is_emulated
-        needed, remedy = "a real GPU with FP8", remedies.FP8
+        needed = "a real GPU with FP8"
+        remedy = remedies.FP8
     elif name == "Muon":
         needed = "a version of emerging-optimizers that this megatron-core accepts"
         remedy = remedies.MUON
@@ -236,7 +240,8 @@ def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
     """Yield the results of some trials. These jobs are deterministic, so each must be verified."""
     stock = report.rows[0].step_seconds
     for row in (row for row in report.rows if row.trial in trials):
-        title, holds = TITLES[row.trial], row.result in (Result.SAME_BITS, Result.CLOSE)
+        title = TITLES[row.trial]
+        holds = row.result in (Result.SAME_BITS, Result.CLOSE)
         if (row.trial, row.result) == (Trial.IN_PLACE, Result.SKIPPED):
             yield Row(title, Verdict.NOT_TRIED, row.details, remedies.IN_PLACE)
             continue
@@ -250,7 +255,8 @@ def _rows(report: Report, *trials: Trial) -> Iterator[Row]:
 
 def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> Report:
     """Run `everstep verify`. It takes a GPU away only from a job on `shrinks_from` GPUs."""
-    machine, folder = session.machine, session.folder / f"megatron-{name}"
+    machine = session.machine
+    folder = session.folder / f"megatron-{name}"
     most, sizes = (
         (MOST_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MOST_GPUS, LARGE)
     )
@@ -270,7 +276,8 @@ def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> R
     script = launchers.script_line(gpus, folder / "records.jsonl", sizes, training, flags)
     connections = "8" if "--use-megatron-fsdp" in flags else "1"
     environment = DETERMINISTIC | {"CUDA_DEVICE_MAX_CONNECTIONS": connections}
-    log, seconds = session.folder / f"{folder.name}.log", session.limit_for(JOBS)
+    log = session.folder / f"{folder.name}.log"
+    seconds = session.limit_for(JOBS)
     try:
         with command(
             [sys.executable, *EVERSTEP, "verify", *options, *script], log, environment

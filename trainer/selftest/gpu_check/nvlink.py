@@ -49,7 +49,8 @@ def spare_node(session: Session) -> Iterator[Row]:
     if len(session.machine.cards) < 4:
         yield needs("four GPUs", remedies.MORE_GPUS)
         return
-    folder, faults = session.folder / "spare-node", session.folder / "spare-node.yaml"
+    folder = session.folder / "spare-node"
+    faults = session.folder / "spare-node.yaml"
     faults.write_text(LOSS)
     options = "--nnodes=2", "--set=cluster.spare_devices=2", f"--faults={faults}"
     launcher = replace(

@@ -45,7 +45,8 @@ class Results:
     def checking(self, name: str) -> Iterator[list[Row]]:
         """Yield a list for a check's rows. An error fails this check, and lets the others run."""
         rows: list[Row] = []
-        earlier_files, logs = set(self.folder.iterdir()), {}
+        earlier_files = set(self.folder.iterdir())
+        logs = {}
         try:
             yield rows
         except CheckRefused:
@@ -70,7 +71,8 @@ class Results:
 
     def report(self, output: Path) -> None:
         """Print the results, and write them to `output` with all that a bug report needs."""
-        seconds, skipped = round(time.monotonic() - self._began), skips.find(self._rows)
+        seconds = round(time.monotonic() - self._began)
+        skipped = skips.find(self._rows)
         _print(f"{self.machine or 'No GPU was examined'}; {seconds} s", self._rows)
         skips.show(skipped)
         contents = {

@@ -111,7 +111,8 @@ class Session:
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
         """Run `main` like `run_forked`, with the logs in the directory `name`."""
-        logs, limit = self.folder / name, self.limit_seconds
+        logs = self.folder / name
+        limit = self.limit_seconds
         return run_forked(self.server, main, size, logs, *arguments, limit_seconds=limit)
 
 

@@ -30,7 +30,8 @@ def pinning(session: Session) -> Iterator[Row]:
 
 
 def _copy_twice(size: int) -> None:
-    state, buffers = torch.arange(size // 8, device="cuda"), PinnedBuffers()
+    state = torch.arange(size // 8, device="cuda")
+    buffers = PinnedBuffers()
     with allocating_on(node := buffers.numa_node()):
         os.posix_fallocate(file := memfd_create("check"), 0, size)
     memory = buffers.assign(0, file)

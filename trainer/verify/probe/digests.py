@@ -49,7 +49,8 @@ class Inventory:
         if torch.cuda.is_initialized():
             torch.cuda.synchronize()
         weights = self._weights()
-        optimizer, others = dict(self._optimizer_state(weights)), dict(self._module_state())
+        optimizer = dict(self._optimizer_state(weights))
+        others = dict(self._module_state())
         known = {id(it) for it in (weights | optimizer).values() if isinstance(it, Tensor)}
         # Some of Megatron's optimizers only have a sharded state dict.
         with suppress(Exception):

@@ -38,7 +38,8 @@ class _Probe:
     """The probe of this process. Its `orders` stay mapped, which shows it in /proc/PID/maps."""
 
     def __init__(self, orders: mmap.mmap) -> None:
-        self._mapped, self._orders = orders, msgspec.json.decode(orders[:], type=Orders)
+        self._mapped = orders
+        self._orders = msgspec.json.decode(orders[:], type=Orders)
         self._outputs = Outputs(self._orders)
         self._bridge_state: Callable[[], Any] = lambda: None
         self._run: tuple[str | None, bool] | None = None

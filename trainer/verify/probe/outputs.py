@@ -69,7 +69,8 @@ class Outputs:
         except TypeError:
             self._references[id(settings)] = lambda: settings
         self._watch(type(settings))
-        values, orders = vars(settings), self._orders
+        values = vars(settings)
+        orders = self._orders
         for name in filter(values.get, _MOVED):
             values[name] = self.moved(values[name])
         for name in filter(values.get, _SWITCHED_OFF):

@@ -36,7 +36,9 @@ class Updates:
     def __init__(
         self, orders: Orders, outputs: Outputs, iteration: Callable[[], int | None]
     ) -> None:
-        self._orders, self._outputs, self._iteration = orders, outputs, iteration
+        self._orders = orders
+        self._outputs = outputs
+        self._iteration = iteration
         self._inventory = Inventory()
         around(torch.optim.Optimizer, "__init__", self._build)
         register_optimizer_step_pre_hook(self._torch_update_begins)
@@ -52,8 +54,10 @@ class Updates:
         reference would keep the model alive through a recovery in place."""
         self._update: records.Update | None = None
         self._built_at, self._step, self._first = 0.0, -1, 0
-        self._rank, self._world_size = 0, 1
-        self._peak_bytes, self._has_megatron_optimizer = 0, False
+        self._rank = 0
+        self._world_size = 1
+        self._peak_bytes = 0
+        self._has_megatron_optimizer = False
 
     def build_megatron_optimizer(self, call: Call) -> None:
         """Count the updates of Megatron's optimizer, which calls torch's except on an overflow."""
@@ -97,7 +101,9 @@ class Updates:
         """Do what is due before an update, and return whether this update counts as a step."""
         if self._is_warm_up or self._update or self._optimizer not in (None, id(optimizer)):
             return False
-        at, iteration, schedule = records.now(), self._iteration(), self._orders.schedule
+        at = records.now()
+        iteration = self._iteration()
+        schedule = self._orders.schedule
         self._outputs.check_training(updates=True)
         weights = fingerprint(optimizer) if iteration is None else ""
         if self._optimizer is None:
@@ -105,7 +111,8 @@ class Updates:
             self._start(iteration, weights)
         else:
             self._step = max(self._step + 1, (iteration or 0) - self._first)
-        step, is_whole = self._step, self._world_size == self._orders.world_size
+        step = self._step
+        is_whole = self._world_size == self._orders.world_size
         self._peak_bytes = max(self._peak_bytes, torch.cuda.max_memory_allocated())
         self._update = records.Update(step, at, self._peak_bytes, fingerprint=weights)
         if step == schedule.last or (is_whole and step in (schedule.saved, schedule.recovered)):

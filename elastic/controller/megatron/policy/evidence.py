@@ -82,7 +82,8 @@ class Evidence:
     """What has gone wrong under the latest plan of `job`. `earlier` returns the failed plans."""
 
     def __init__(self, job: Job, earlier: Callable[[], Sequence[Attempt]]) -> None:
-        self._job, self._earlier = job, earlier
+        self._job = job
+        self._earlier = earlier
         self._journaled: set[tuple[int, str]] = set()
         self.begin()
 
@@ -178,7 +179,8 @@ class Evidence:
 
     def record_failure(self, failed: Failed, step: int) -> None:
         """Record the failure of a worker that the plan needs."""
-        failure, kind = failed.failure, kind_of(failed)
+        failure = failed.failure
+        kind = kind_of(failed)
         if is_victim(failed):
             # After the order to stop, everstep's own kills and aborts cause that too.
             if not self._is_stopping:
@@ -197,7 +199,8 @@ class Evidence:
             cause = cause_in(failure.crash)
             is_of_nccl = cause is ErrorCause.NCCL
             kind = outage_in(cause, has_run=False) or kind
-        text, devices = failure.crash or failure.evidence, (failure.device,)
+        text = failure.crash or failure.evidence
+        devices = (failure.device,)
         error = Error(kind or ErrorKind.HANG, text, failure.at, failed.member, devices)
         self.add(replace(error, is_late=is_late, is_of_nccl=is_of_nccl))
 
@@ -213,7 +216,8 @@ class Evidence:
 
     def record_exception(self, raised: ScriptRaised, now: float, *, has_run: bool) -> list[Effect]:
         """Record a rank's exception. The journal gets each error once, with its traceback."""
-        job, member = self._job, raised.member
+        job = self._job
+        member = raised.member
         if raised.generation == max(job.plans, default=0):
             cause = raised.cause or cause_in(raised.error)
             kind = outage_in(cause, has_run=has_run) or ErrorKind.EXCEPTION

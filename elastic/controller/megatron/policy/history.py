@@ -102,7 +102,8 @@ class History:
         is_of_layout = latest.error.kind is ErrorKind.MEMORY and latest.missing_gpus
         steps = MEMORY_STEPS if is_of_layout else FEW_STEPS
         since_start = _steps_since_start(latest)
-        found, identity = [latest], self._identity(latest)
+        found = [latest]
+        identity = self._identity(latest)
         for attempt in reversed(self.attempts[:-1]):
             if attempt.step > found[-1].step + steps:
                 # The job got much further in between, and then went back to a checkpoint.
@@ -231,7 +232,8 @@ class History:
 
     def describe(self, attempts: Sequence[Attempt]) -> str:
         """Describe attempts that end with the latest one, by the first that had its error."""
-        error, times = (self.alike or [self.latest])[0].error, len(attempts)
+        error = (self.alike or [self.latest])[0].error
+        times = len(attempts)
         text = error.text.rstrip(".")
         if error.member is not None:
             text += f" (first on {error.member}, see logs/{error.member.log_name})"

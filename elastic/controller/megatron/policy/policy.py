@@ -61,7 +61,8 @@ class FailurePolicy:
     def __init__(
         self, job: Job, record: FailureRecord, findings: Callable[[], Iterable[Ban]] = tuple
     ) -> None:
-        self._job, self._findings = job, findings
+        self._job = job
+        self._findings = findings
         self.record = self._stored = record
         # The last leader may not have lived to journal its latest change.
         self._journaled: tuple[Ban, ...] | None = None if record.has_banned else ()
@@ -140,7 +141,8 @@ class FailurePolicy:
         `leaving` says what went wrong when they tried to keep their processes. With `is_unrelated`,
         the plan's failure is compared with neither earlier nor later ones.
         """
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         if plan is None or self.decision is not None:
             return []
         if plan.is_in_place and job.has_trained:
@@ -148,11 +150,14 @@ class FailurePolicy:
             self._forgive({Subject.IN_PLACE}, range(self._previous))
         self._note_newcomers()
         self._ban_tested_nodes(now)
-        error, decision, entries = self.evidence.error(), Decision(), []
+        error = self.evidence.error()
+        decision = Decision()
+        entries = []
         if error is None and job.announced is not None and job.announced.urgent:
             error = Error(ErrorKind.HANDLED, job.announced.cause, now)
         if error is not None and error.kind in OF_KEPT_PROCESSES:
-            leaving, error = error, None
+            leaving = error
+            error = None
         if leaving is not None:
             entries += self._judge_processes(self._attempt(leaving, committed), now)
         if error is not None and not error.is_rerun:
@@ -221,7 +226,8 @@ class FailurePolicy:
         return decision
 
     def _attempt(self, error: Error, committed: int) -> Attempt:
-        job, plan = self._job, self._job.plan
+        job = self._job
+        plan = self._job.plan
         assert plan is not None and plan.snapshots is not None
         is_new_size = job.scaling.size_before(job.shape) is not None and job.ending is None
         size = plan.full_replicas or job.shape.replicas
@@ -243,7 +249,8 @@ class FailurePolicy:
         )
 
     def _circumstances(self, now: float) -> Circumstances:
-        job, rules = self._job, rules_of(self._job.shape)
+        job = self._job
+        rules = rules_of(self._job.shape)
         assert job.plan is not None and job.plan.snapshots is not None
         restore = job.plan.snapshots.restore
         verdict = self._verdict
@@ -486,7 +493,8 @@ class FailurePolicy:
         self._change(bans=tuple(replace(ban, is_in_use=self._is_in_use(ban)) for ban in bans))
 
     def _is_in_use(self, ban: Ban) -> bool:
-        job, workers = self._job, self._job.members.workers()
+        job = self._job
+        workers = self._job.members.workers()
         if job.is_announced:
             return ban.is_in_use
         return any(workers.get(DeviceId.parse(name)) in job.placed for name in ban.devices)
@@ -520,7 +528,9 @@ def _entries(
     attempt: Attempt, decision: Decision, checkpoint: State | None, now: float
 ) -> Iterator[Effect]:
     """Yield the journal's account of a failed plan. A kill has its `failure` entry instead."""
-    error, generation, ban = attempt.error, attempt.generation, decision.ban
+    error = attempt.error
+    generation = attempt.generation
+    ban = decision.ban
     if error.kind not in LOSSES and not attempt.tried_update:
         yield AttemptFailedEntry(
             generation=generation,

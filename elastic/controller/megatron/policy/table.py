@@ -38,8 +38,10 @@ DAY: Final = 24 * 3600.0
 GROWTH: Final = 4
 """The factor by which a ban is longer than the last one of its subject."""
 MOST_RECOVERIES: Final = 64
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 2.0, 60.0
-SIZE_ATTEMPTS, SAVE_ATTEMPTS = 2, 3
+FIRST_PAUSE_SECONDS = 2.0
+LONGEST_PAUSE_SECONDS = 60.0
+SIZE_ATTEMPTS = 2
+SAVE_ATTEMPTS = 3
 LOAD_ATTEMPTS: Final = 3
 PEER_ACCESS_ATTEMPTS: Final = 3
 TRIAL_GAPS: Final = 4
@@ -117,7 +119,8 @@ def decide(attempts: Sequence[Attempt], bans: Bans, now: float, job: Circumstanc
 
 def is_cleared(ban: Ban, history: History) -> bool:
     """Return whether the error that led to a ban has come back without the ban's subject."""
-    latest, alike = history.latest, history.alike
+    latest = history.latest
+    alike = history.alike
     if ban.source is not Source.FAILURES or len(alike) < 2 or latest.only_saved:
         return False
     match ban.subject:
@@ -152,7 +155,8 @@ def _revert_update(case: Case) -> Decision | None:
 
 
 def _write_snapshot(case: Case) -> Decision | None:
-    saves, error = case.in_a_row(lambda attempt: attempt.only_saved), case.latest.error
+    saves = case.in_a_row(lambda attempt: attempt.only_saved)
+    error = case.latest.error
     if not saves:
         return None
     if error.kind in (ErrorKind.EXCEPTION, ErrorKind.STORAGE):
@@ -186,7 +190,8 @@ def _revert_size(case: Case) -> Decision | None:
 
 
 def _avoid_bug(case: Case) -> Decision | None:
-    latest, job = case.latest, case.job
+    latest = case.latest
+    job = case.job
     if not latest.error.is_bug:
         return None
     banned = {ban.feature for ban in case.bans.active}
@@ -255,7 +260,8 @@ def _ban_microbatch_group(case: Case) -> Decision | None:
 
 
 def _ban_guests(case: Case) -> Decision | None:
-    latest, series = case.latest, case.series
+    latest = case.latest
+    series = case.series
     if not latest.had_guests or latest.error.kind is ErrorKind.STORAGE:
         return None
     if any(ban.subject is Subject.REDUCED_TP for ban in case.bans.active):
@@ -282,7 +288,8 @@ def _ban_failing_groups(case: Case) -> Decision | None:
 
 
 def _ban_layout(case: Case) -> Decision | None:
-    latest, error = case.latest, case.latest.error
+    latest = case.latest
+    error = case.latest.error
     # A step that also fails with all GPUs says nothing about the layout.
     if latest.had_guests or not all(attempt.missing_gpus for attempt in case.in_same_step):
         return None
@@ -292,9 +299,11 @@ def _ban_layout(case: Case) -> Decision | None:
     gpus = counted(latest.gpus, "GPU")
     has_worked = any(attempt.has_trained for attempt in case.alike)
     if error.kind is ErrorKind.MEMORY:
-        reason, remedy = f"it ran out of memory on {gpus} ({error.text})", REMEDIES[error.kind]
+        reason = f"it ran out of memory on {gpus} ({error.text})"
+        remedy = REMEDIES[error.kind]
     elif case.is_hopeless and not (has_worked or error.kind in OUTAGES or _suspects(case)):
-        reason, remedy = f"on {gpus}, {case.describe(case.alike)}", "fix that error, or add spares"
+        reason = f"on {gpus}, {case.describe(case.alike)}"
+        remedy = "fix that error, or add spares"
     else:
         return None
     is_largest = latest.replicas >= case.job.most_when_shrunken

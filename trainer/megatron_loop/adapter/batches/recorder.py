@@ -22,7 +22,9 @@ class BatchRecorder:
     """The hooks that write a position whenever a batch does not follow from the previous one."""
 
     def __init__(self, assignment: Assignment, plan: BatchPlan) -> None:
-        self._assignment, self._plan, self._library = assignment, plan, library.current()
+        self._assignment = assignment
+        self._plan = plan
+        self._library = library.current()
         self._data = TrainingData("the script builds its own data loader")
         self._earlier_samples = 0
         """The samples of earlier phases, which Megatron counts but the data set does not have."""
@@ -38,7 +40,8 @@ class BatchRecorder:
         return call()
 
     def build_loader(self, call: Call) -> Any:
-        loader, given = call(), call.arguments
+        loader = call()
+        given = call.arguments
         # The training loader comes first.
         if self._has_loaded and self._position is None:
             self._data = describe(given["dataset"], getattr(loader, "batch_sampler", None))
@@ -67,7 +70,8 @@ class BatchRecorder:
     def _batch_size(self, step: int) -> int:
         from megatron.core.num_microbatches_calculator import get_current_running_global_batch_size
 
-        size, each = int(get_current_running_global_batch_size()), self._plan.micro_batch_size
+        size = int(get_current_running_global_batch_size())
+        each = self._plan.micro_batch_size
         if self._plan.deferral.is_exact:
             return size
         consumed = int(self._library.counters().consumed_train_samples)

@@ -69,7 +69,8 @@ def _with_magnitudes(exporter: Any, call: Call) -> None:
     place of B therefore splits and names them as peft expects.
     """
     call()
-    model, file = call.arguments["model"], Path(call.arguments["path"], WEIGHTS)
+    model = call.arguments["model"]
+    file = Path(call.arguments["path"], WEIGHTS)
     for module in (submodule for chunk in model for submodule in chunk.modules()):
         if hasattr(module, "weight_magnitude"):
             module.linear_out.weight.copy_(module.weight_magnitude[:, None])

@@ -40,7 +40,9 @@ class FullJob:
     """The hooks with which Bridge counts and reads samples as it would on `world_size` ranks."""
 
     def __init__(self, world_size: int, plan: BatchPlan, padding: Padding) -> None:
-        self._world_size, self._plan, self._padding = world_size, plan, padding
+        self._world_size = world_size
+        self._plan = plan
+        self._padding = padding
         self._replicas = partial(_replicas, plan)
 
     def data_parallel_size(self, call: Call) -> Any:
@@ -58,7 +60,8 @@ class FullJob:
         if not self._plan.keeps_graphs:
             cuda_graphs.switch_off(config.model)
         rank_capacity.switch_off(config.model)
-        ddp, ranks = config.ddp, config.data_parallel_size * config.model.context_parallel_size
+        ddp = config.ddp
+        ranks = config.data_parallel_size * config.model.context_parallel_size
         if ddp.overlap_grad_reduce and not (ddp.bucket_size or getattr(ddp, "num_buckets", None)):
             ddp.bucket_size = max(40_000_000, 1_000_000 * ranks)
 
@@ -81,7 +84,8 @@ class FullJob:
         call.arguments.update(dp_group=group, data_parallel_size=group.size())
         # Bridge's counters are already those of the next step.
         replicas = self._padding.last_trained or self._replicas()
-        stats, count = call(), get_num_microbatches()
+        stats = call()
+        count = get_num_microbatches()
         real = replicas.total_count(count) / (replicas.padded_count(count) * replicas.remaining)
         return replace(stats, **{name: round(n * real) for name, n in vars(stats).items() if n})
 
@@ -91,7 +95,8 @@ class FullJob:
         return call()
 
     def split_evaluation_batch(self, call: Call) -> Any:
-        given, replicas = call.arguments, self._replicas().evaluating
+        given = call.arguments
+        replicas = self._replicas().evaluating
         given["num_microbatches"] = replicas.padded_count(given["num_microbatches"])
         return call()
 
@@ -101,7 +106,8 @@ class FullJob:
         return count if is_whole or not count else self._replicas().skipping.padded_count(count)
 
     def build_loader(self, call: Call) -> Any:
-        given, replicas = call.arguments, self._replicas().evaluating
+        given = call.arguments
+        replicas = self._replicas().evaluating
         given["data_parallel_size"] = replicas.full
         if (loader := call()) is not None:
             count = given["global_batch_size"] // (given["micro_batch_size"] * replicas.full)
@@ -122,11 +128,14 @@ def _replicas(plan: BatchPlan) -> Replicas:
     from megatron.core import parallel_state as grid
 
     config = bridge().state.cfg
-    stages, interleaved = grid.get_pipeline_model_parallel_world_size(), 0
+    stages = grid.get_pipeline_model_parallel_world_size()
+    interleaved = 0
     if stages > 1 and config.model.virtual_pipeline_model_parallel_size:
         interleaved = config.model.microbatch_group_size_per_vp_stage or stages
-    remaining, own = grid.get_data_parallel_world_size(), grid.get_data_parallel_rank()
-    step, consumed = bridge().current_step(), bridge().counters().consumed_train_samples
+    remaining = grid.get_data_parallel_world_size()
+    own = grid.get_data_parallel_rank()
+    step = bridge().current_step()
+    consumed = bridge().counters().consumed_train_samples
     full = config.data_parallel_size
     return Replicas(full, remaining, own, stages, interleaved, plan, step, consumed)
 
@@ -139,7 +148,10 @@ class DealtSampler:
     """
 
     def __init__(self, sampler: Any, kind: str, replicas: Replicas, count: int) -> None:
-        self._sampler, self._kind, self.replicas, self._count = sampler, kind, replicas, count
+        self._sampler = sampler
+        self._kind = kind
+        self.replicas = replicas
+        self._count = count
 
     def __len__(self) -> int:
         return len(self._sampler)
@@ -155,7 +167,8 @@ class DealtSampler:
 
     def _microbatches(self) -> Batches:
         """Yield the first microbatch of each original replica, then the second, etc."""
-        full, size = self.replicas.full, self._sampler.micro_batch_size
+        full = self.replicas.full
+        size = self._sampler.micro_batch_size
         if self._kind == "single":
             yield from self._batches(
                 data_parallel_rank=0,

@@ -96,7 +96,8 @@ class Bridge(library.Library):
         call()
 
     def set_up(self, call: Call) -> Any:
-        self.state, self._arguments = call.arguments["state"], None
+        self.state = call.arguments["state"]
+        self._arguments = None
         return call()
 
 

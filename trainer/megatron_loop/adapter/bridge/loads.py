@@ -21,7 +21,8 @@ class BridgeLoads:
     """
 
     def __init__(self, guard: Callable[[], AbstractContextManager[None]], folders: Folders) -> None:
-        self._guard, self._folders = guard, folders
+        self._guard = guard
+        self._folders = folders
         self._edit: Callable[[Any], None] = lambda _: None
         self._should_load: bool | None = None
 

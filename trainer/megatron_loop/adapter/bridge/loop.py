@@ -127,7 +127,8 @@ class BridgeLoop(TrainingLoop):
         """Log the last step. Later hooks call this, as Bridge counts FLOPs after `train_step`."""
         if self._uncounted is not None:
             (step, logged, before), self._uncounted = self._uncounted, None
-            counters, length = self._bridge.counters(), self._bridge.seq_length()
+            counters = self._bridge.counters()
+            length = self._bridge.seq_length()
             # The step may have deferred some of its batch, or caught up.
             if samples := range(logged.samples.start, counters.consumed_train_samples):
                 logged = logged._replace(samples=samples, tokens=len(samples) * length)
@@ -141,7 +142,8 @@ class BridgeLoop(TrainingLoop):
     def _logged(self, optimizer: Any, losses: Any, grad_norm: Any, is_skipped: bool) -> Logged:
         from megatron.core.num_microbatches_calculator import get_current_running_global_batch_size
 
-        model, first = self._bridge.state.cfg.model, self._bridge.counters().consumed_train_samples
+        model = self._bridge.state.cfg.model
+        first = self._bridge.counters().consumed_train_samples
         samples = range(first, first + get_current_running_global_batch_size())
         rates = [
             group["lr"] for group in optimizer.param_groups if not group.get("is_decoupled_lr")

@@ -72,7 +72,8 @@ class _Proxy:
     """Looks like the script's iterator `own`, and reads from it through a RerunDataIterator."""
 
     def __init__(self, own: Any, reader: Any) -> None:
-        self.__wrapped__, self.__reader = own, reader
+        self.__wrapped__ = own
+        self.__reader = reader
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.__wrapped__, name)

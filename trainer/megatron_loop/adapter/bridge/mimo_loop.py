@@ -51,7 +51,8 @@ class MimoLoop(BridgeLoop):
 
     def model_loaded(self, call: Call) -> Any:
         if self._unloaded is not None:
-            built, self._unloaded = self._unloaded, None
+            built = self._unloaded
+            self._unloaded = None
             self._announce_model(*built)
         return call()
 

@@ -73,9 +73,12 @@ class BridgeGuestLoop(GuestLoop):
         from megatron.bridge.data.batch_utils import prepare_finetuning_batch
         from megatron.bridge.training import train
 
-        args, given = bridge().arguments(), self._given
-        model, groups = given["model"], given["pg_collection"]
-        batches, length = given["train_data_iterator"], args.seq_length
+        args = bridge().arguments()
+        given = self._given
+        model = given["model"]
+        groups = given["pg_collection"]
+        batches = given["train_data_iterator"]
+        length = args.seq_length
         if args.dataloader_type == "batch":
             batches, length = prepare_finetuning_batch(batches, microbatches, length)
         if len(model) > 1:

@@ -40,9 +40,12 @@ _users_finalizers: set[Any] = set()
 
 def follow() -> None:
     """Note from now on whose each thread, exit handler and finalizer is."""
-    plain_thread, plain_register = threading.Thread.__init__, atexit.register
-    plain_finalizer, plain_unregister = weakref.finalize.__init__, atexit.unregister
-    plain_exit, rank = os._exit, (os.getpid(), threading.get_ident())
+    plain_thread = threading.Thread.__init__
+    plain_register = atexit.register
+    plain_finalizer = weakref.finalize.__init__
+    plain_unregister = atexit.unregister
+    plain_exit = os._exit
+    rank = (os.getpid(), threading.get_ident())
 
     def create_thread(thread: threading.Thread, /, *given: Any, **named: Any) -> None:
         plain_thread(thread, *given, **named)
@@ -77,7 +80,9 @@ def follow() -> None:
 
     threading.Thread.__init__ = create_thread  # type: ignore[method-assign, assignment]
     weakref.finalize.__init__ = create_finalizer  # type: ignore[method-assign]
-    atexit.register, atexit.unregister, os._exit = register, unregister, exit_at_once
+    atexit.register = register
+    atexit.unregister = unregister
+    os._exit = exit_at_once
 
 
 def drop_users_finalizers() -> None:

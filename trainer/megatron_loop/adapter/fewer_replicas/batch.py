@@ -207,19 +207,22 @@ class SampleOrder:
             yield range(first, first + size)
 
     def cyclic(self, replica: int, *, data_sharding: bool) -> Iterator[Shuffled]:
-        size, stride = self.micro_batch_size, self.micro_batch_size * self.replicas
+        size = self.micro_batch_size
+        stride = self.micro_batch_size * self.replicas
         per_epoch = self.total - self.total % stride
         consumed = self.consumed
         while True:
             epoch, done = divmod(consumed, per_epoch)
             if data_sharding:
                 shuffled = per_epoch // self.replicas
-                first, positions = replica * shuffled, range(done // self.replicas, shuffled)
+                first = replica * shuffled
+                positions = range(done // self.replicas, shuffled)
             else:
                 # This can exceed an epoch. As in Megatron, the first replicas then draw one more
                 # microbatch from it, and skip the first of the next epoch.
                 shuffled = self.total - self.total % size
-                first, positions = 0, range(done + replica, shuffled, self.replicas)
+                first = 0
+                positions = range(done + replica, shuffled, self.replicas)
             for at in range(0, len(positions) - size + 1, size):
                 consumed += stride
                 yield Shuffled(positions[at : at + size], epoch, shuffled, first)

@@ -71,7 +71,8 @@ class DealtSampler:
                 f"replicas: everstep does not know which samples {type(sampler).__name__} gives "
                 "to each. Use Megatron's single or cyclic data loader, or give the job spare GPUs."
             )
-        self._replicas, self._step_counts = replicas, step_counts
+        self._replicas = replicas
+        self._step_counts = step_counts
         self._note = partial(audit.note_dealt, sampler.micro_batch_size)
         self._order = SampleOrder(
             sampler.total_samples, sampler.consumed_samples, sampler.micro_batch_size, replicas.full

@@ -38,7 +38,8 @@ class Dependence(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        named, name = kwargs or {}, getattr(func, "__name__", "")
+        named = kwargs or {}
+        name = getattr(func, "__name__", "")
         inputs = [args, list(named.values())]
         result = func(*args, **named)
         if mark := self.mark_of(inputs) or self.in_python:

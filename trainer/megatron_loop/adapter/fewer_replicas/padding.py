@@ -87,7 +87,8 @@ class Padding:
         has_sampler: bool = True,
         first_rank_reads: bool = False,
     ) -> None:
-        self._replicas, self._audit = replicas, audit.Audit(counts_batches, has_sampler)
+        self._replicas = replicas
+        self._audit = audit.Audit(counts_batches, has_sampler)
         hooks.replace(audit, "current", self._audit)
         self._first_rank_reads = first_rank_reads
         self._has_graph = False
@@ -124,7 +125,8 @@ class Padding:
 
     def read_for_graph(self, call: Call) -> Any:
         """Let a full-iteration graph, which reads before the schedule, get this replica's share."""
-        trains, full_count = call.arguments["training"], call.arguments["num_microbatches"]
+        trains = call.arguments["training"]
+        full_count = call.arguments["num_microbatches"]
         replicas = self._replicas() if trains else self._replicas().evaluating
         call.arguments["num_microbatches"] = replicas.padded_count(full_count)
         step = _Step(replicas, full_count, [], None)
@@ -150,7 +152,8 @@ class Padding:
     def _run_step(self, schedule: Callable[..., list[Any]], **named: Any) -> list[Any]:
         if self._step:  # One schedule may call another.
             return schedule(**named)
-        trains, full_count = not named.get("forward_only"), named["num_microbatches"]
+        trains = not named.get("forward_only")
+        full_count = named["num_microbatches"]
         replicas = self._replicas() if trains else self._replicas().evaluating
         chunks = named["model"] if isinstance(named["model"], list) else [named["model"]]
         # With --freeze-all-layers, no step has a backward pass.
@@ -256,7 +259,8 @@ def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) 
 
 def _add_nothing(shared: list[torch.Tensor], call: Call) -> Any:
     """Keep a dummy microbatch out of a pair that the script sums over the replicas for its log."""
-    given, add = call.arguments, torch.distributed.ReduceOp.SUM
+    given = call.arguments
+    add = torch.distributed.ReduceOp.SUM
     pair = given["tensor"]
     is_pair = pair.numel() == 2 and pair.dtype == torch.float32 and not pair.requires_grad
     if is_pair and given.get("op", add) == add and audit.joins_replicas(given.get("group")):

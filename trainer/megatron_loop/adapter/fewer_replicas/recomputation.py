@@ -29,7 +29,8 @@ def recomputing(model: Sequence[Any], recomputed: Recomputed) -> Iterator[None]:
     with ExitStack() as stack:
         left = recomputed.layers
         for chunk in _recomputable(model) if recomputed else ():
-            block, whole = chunk.decoder, 0
+            block = chunk.decoder
+            whole = 0
             # A recomputed layer gets no gradients unless its input needs one.
             if not chunk.pre_process or any(p.requires_grad for p in chunk.embedding.parameters()):
                 while left and whole < len(block.layers):
@@ -39,7 +40,8 @@ def recomputing(model: Sequence[Any], recomputed: Recomputed) -> Iterator[None]:
             if whole:
                 # The layers and the other virtual stages keep the config that they share.
                 config = copy(block.config)
-                config.recompute_granularity, config.recompute_method = "full", "block"
+                config.recompute_granularity = "full"
+                config.recompute_method = "block"
                 config.recompute_num_layers = whole
                 stack.enter_context(patch.object(block, "config", config))
             if recomputed.swiglu and not keeps_swiglu(chunk.config):
@@ -70,7 +72,8 @@ class _SwiGLU:
     """
 
     def __init__(self, mlp: Any) -> None:
-        self._mlp, self._first = mlp, list[Any]()
+        self._mlp = mlp
+        self._first = list[Any]()
 
     def attach(self, stack: ExitStack) -> None:
         from megatron.core.transformer.mlp import MLP
@@ -83,8 +86,10 @@ class _SwiGLU:
         self._first = [inputs[0], outputs]
 
     def _free(self, _fc2: object, inputs: tuple[Tensor], outputs: tuple[Tensor, Any]) -> None:
-        activated, output = inputs[0].data, outputs[0]
-        kept, self._first = [*self._first, activated, output.shape], []
+        activated = inputs[0].data
+        output = outputs[0]
+        kept = [*self._first, activated, output.shape]
+        self._first = []
         if not output.requires_grad or activated.untyped_storage().nbytes() != activated.nbytes:
             return
         activated.untyped_storage().resize_(0)

@@ -24,7 +24,8 @@ class VaryingBatches:
     """
 
     def __init__(self, replicas: Callable[[], Replicas]) -> None:
-        self._replicas, self._library = replicas, library.current()
+        self._replicas = replicas
+        self._library = library.current()
         self._nominal = self._real = 0
         """The samples of the latest step, by Megatron's flags and in fact."""
         self._first: int | None = None
@@ -61,9 +62,11 @@ class VaryingBatches:
         return call()
 
     def _correct_consumed(self) -> None:
-        counters, first = self._library.counters(), self._first
+        counters = self._library.counters()
+        first = self._first
         if first is not None and (added := counters.consumed_train_samples - first):
-            counters.consumed_train_samples, self._first = first + self._corrected(added), None
+            counters.consumed_train_samples = first + self._corrected(added)
+            self._first = None
 
     def _corrected(self, samples: int) -> int:
         return self._real if samples == self._nominal else samples

@@ -114,11 +114,14 @@ class World:
 
         model = library.current().arguments()
         remaining = parallel_state.get_data_parallel_world_size()
-        stages, interleaved = parallel_state.get_pipeline_model_parallel_world_size(), 0
+        stages = parallel_state.get_pipeline_model_parallel_world_size()
+        interleaved = 0
         if stages > 1 and parallel_state.get_virtual_pipeline_model_parallel_world_size():
             interleaved = model.microbatch_group_size_per_vp_stage or stages
-        own, step = parallel_state.get_data_parallel_rank(), library.current().current_step()
-        full, consumed = self.widen(remaining), library.current().counters().consumed_train_samples
+        own = parallel_state.get_data_parallel_rank()
+        step = library.current().current_step()
+        full = self.widen(remaining)
+        consumed = library.current().counters().consumed_train_samples
         return Replicas(full, remaining, own, stages, interleaved, self.plan, step, consumed)
 
     def evaluation_count(self) -> int:
@@ -138,7 +141,8 @@ class _FullParallelState:
     """
 
     def __init__(self, parallel_state: Any, world: World) -> None:
-        self._parallel_state, self._world = parallel_state, world
+        self._parallel_state = parallel_state
+        self._world = world
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._parallel_state, name)

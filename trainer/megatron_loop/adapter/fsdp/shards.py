@@ -44,7 +44,9 @@ def fsdp_shards(chunk: Any) -> Iterator[FsdpShard]:
     for name, weight in buffers.optimizer_named_parameters:
         whole = weight.orig_param
         group = buffers.parameter_groups[buffers.param_to_param_group[whole]]
-        start, copy, copies = 0, 0, 1
+        start = 0
+        copy = 0
+        copies = 1
         if weight._local_tensor.numel() < whole.numel():
             flat = group.main_weight_buffer or group.model_weight_buffer
             start, _ = flat._get_item_slice_in_shard(flat.param_idx[whole])
@@ -52,5 +54,6 @@ def fsdp_shards(chunk: Any) -> Iterator[FsdpShard]:
         for axis, placement in zip(mesh.mesh_dim_names, weight.placements, strict=False):
             if placement.is_replicate() and axis != buffers.dist_index.tp_dim:
                 size = mesh.size(mesh.mesh_dim_names.index(axis))
-                copy, copies = copy * size + mesh.get_local_rank(axis), copies * size
+                copy = copy * size + mesh.get_local_rank(axis)
+                copies = copies * size
         yield FsdpShard(name, weight, group.is_expert_param, (start, copy, copies))

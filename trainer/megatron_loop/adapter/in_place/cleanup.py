@@ -67,7 +67,8 @@ def in_objects(objects: Sequence[Any], owners: Owners) -> str:
 
 
 def _in_frame(frame: FrameType, raised: type[BaseException]) -> str:
-    code, module = frame.f_code, frame.f_globals.get("__name__")
+    code = frame.f_code
+    module = frame.f_globals.get("__name__")
     if not code.co_exceptiontable:
         return ""
     if module == "contextlib" and code.co_qualname.startswith(ContextDecorator.__name__):

@@ -39,7 +39,8 @@ class KeptData:
         key = dataset.config.path_to_cache, dataset.unique_description_hash
         if key in self._indexes:
             return self._indexes[key]
-        attributes, indexes = Names("", vars(dataset)), call()
+        attributes = Names("", vars(dataset))
+        indexes = call()
         # With --dataloader-defer-npy-index-mmap, the data set gets their paths instead.
         if not attributes.changes() and all(index is not None for index in indexes):
             self._indexes[key] = indexes

@@ -50,12 +50,14 @@ class Names:
     __slots__ = ("_owner", "path", "saved")
 
     def __init__(self, path: str, owner: type | dict[Any, Any] | Slots) -> None:
-        self.path, self._owner = path, owner
+        self.path = path
+        self._owner = owner
         self.saved = self._read()
 
     def changes(self) -> dict[Any, Any]:
         """Return the present values of the names that were assigned or deleted."""
-        saved, live = self.saved, self._live()
+        saved = self.saved
+        live = self._live()
         if _are_same(live.values(), saved.values()) and _are_same(live, saved):
             return {}
         now = dict.fromkeys(saved, ABSENT) | self._read()
@@ -109,7 +111,8 @@ class Items:
     __slots__ = ("_live", "_saved")
 
     def __init__(self, live: list[Any] | set[Any] | deque[Any]) -> None:
-        self._live, self._saved = live, [*live]
+        self._live = live
+        self._saved = [*live]
 
     def added(self) -> Mapping[int, object]:
         """Return the new items by their `id`."""

@@ -43,7 +43,8 @@ class ScriptRuns:
         self._owners = Owners()
         self._modules = Modules(self._owners)
         self._settings: Settings | None = None
-        self._importing, self._pid = _Importing(), os.getpid()
+        self._importing = _Importing()
+        self._pid = os.getpid()
         self._is_running = False
         self._degree: int | None = None
         self._tried: set[str] = set()
@@ -156,7 +157,8 @@ class ScriptRuns:
 
     @contextmanager
     def _importing_for_good(self, spec: ModuleSpec) -> Iterator[None]:
-        name, package = spec.name, package_of(spec.name)
+        name = spec.name
+        package = package_of(spec.name)
         # A comparison takes milliseconds, and torch loads hundreds of its modules on demand.
         is_harmless = self._owners.is_of_interpreter(package) or name.startswith(
             ("torch.", "sympy")

@@ -23,9 +23,11 @@ class Settings:
 
     def __init__(self) -> None:
         self._variables: dict[str, str | None] = dict(os.environ)
-        self._folder, self._streams = Path.cwd(), (sys.stdout, sys.stderr)
+        self._folder = Path.cwd()
+        self._streams = (sys.stdout, sys.stderr)
         self._excepthook = sys.excepthook
-        self._collects, self._thresholds = gc.isenabled(), gc.get_threshold()
+        self._collects = gc.isenabled()
+        self._thresholds = gc.get_threshold()
         self._start_method = multiprocessing.get_start_method(allow_none=True)
         # torch installs its handler for the workers of data loaders only once.
         numbers = signal.valid_signals() - {signal.SIGCHLD}
@@ -37,12 +39,14 @@ class Settings:
             Items(sys.path_hooks),
             Items(gc.callbacks),
         )
-        self._logging, self._disabled_level = _logging(), logging.root.manager.disable
+        self._logging = _logging()
+        self._disabled_level = logging.root.manager.disable
 
     @contextmanager
     def lasting(self) -> Iterator[None]:
         """Keep what the `with` block changes."""
-        variables, loggers = dict(os.environ), _logging()
+        variables = dict(os.environ)
+        loggers = _logging()
         added = [items.added() for items in self._lists]
         try:
             yield

@@ -33,7 +33,8 @@ class Baseline:
     """The recorded inputs, in named parts. `store` is that of the full replicas."""
 
     def __init__(self, assignment: Assignment, store: SignedStore) -> None:
-        self._assignment, self._store = assignment, store
+        self._assignment = assignment
+        self._store = store
         self.decides = assignment.rank == 0
         self._is_update = assignment.snapshots.trial is not None
         self._must_write = self.decides and self._is_update

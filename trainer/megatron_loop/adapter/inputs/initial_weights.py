@@ -32,7 +32,8 @@ class InitialWeights:
 
     def _restore(self, flags: Any) -> None:
         config = self.assignment.config
-        read, save = config.megatron.load, config.checkpoint.location
+        read = config.megatron.load
+        save = config.checkpoint.location
         has_own_folder = read.folder and not is_same_folder(read.folder, save)
         base = read.folder if has_own_folder else read.pretrained
         if not base or not is_same_folder(flags.load, save) or flags.pretrained_checkpoint:

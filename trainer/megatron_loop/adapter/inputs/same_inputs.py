@@ -75,7 +75,8 @@ class SameInputs:
         """Check what the script has set after validation. Megatron has copied that by now."""
         if self._baseline.decides and not self._has_model:
             self._has_model = True
-            args, baseline = library.current().arguments(), self._baseline
+            args = library.current().arguments()
+            baseline = self._baseline
             values = {name: it for name, it in _fields(args) if _HYPERPARAMETER.fullmatch(name)}
             names = baseline.compare("validated flags", literals(values))
             # A seed may come from the clock, and any other value from the number of ranks.
@@ -90,7 +91,8 @@ class SameInputs:
         if self._has_begun:
             return call()
         self._builds += 1
-        config, baseline = call.arguments["self"].config, self._baseline
+        config = call.arguments["self"].config
+        baseline = self._baseline
         part = f"data sets {self._builds}"
         values = literals({name: getattr(config, name, None) for name in _OF_DATASETS})
         names = baseline.compare(part, values)

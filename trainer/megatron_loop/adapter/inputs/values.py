@@ -12,7 +12,8 @@ from everstep.elastic.config.log_names import is_log_name
 Values: TypeAlias = dict[str, str]
 """Python literals by name. Unlike JSON, they tell a tuple from a list."""
 
-MOST_SHOWN, MOST_CHARACTERS = 5, 120
+MOST_SHOWN = 5
+MOST_CHARACTERS = 120
 _VARYING: Final = re.compile(
     # The plan decides these,
     r"^((local|global|node|dp|data_parallel)_)?rank$|^(dp|data_parallel)$|(^|_)("

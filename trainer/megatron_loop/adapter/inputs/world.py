@@ -21,7 +21,8 @@ class PlannedWorld:
 
     def join(self, call: Call) -> Any:
         """Check before the rendezvous, which would wait for ranks that do not exist."""
-        rank, size = _given(call, "rank", self.rank), _given(call, "world_size", self.size)
+        rank = _given(call, "rank", self.rank)
+        size = _given(call, "world_size", self.size)
         # A script may convert a model in a world of its own, before it joins the job's.
         if size > 1:
             self._check(rank, size)

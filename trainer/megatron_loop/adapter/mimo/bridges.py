@@ -44,7 +44,8 @@ def encoder_step(
     parts = max(1, sizes.full_languages // sizes.full_encoders)
 
     def forward(*given: Any, **named: Any) -> tuple[dict[str, Tensor], Any]:
-        deliveries, outputs = next(rounds), dict[str, dict[int, Tensor]]()
+        deliveries = next(rounds)
+        outputs = dict[str, dict[int, Tensor]]()
         for batch in batches_of(deliveries):
             by_encoder, loss_function = script(*given, **named)
             for name, output in by_encoder.items():
@@ -68,7 +69,8 @@ def _join(outputs: Mapping[int, Tensor], deliveries: Deliveries, parts: int, bri
         output = outputs[piece.batch]
         with torch.no_grad():
             sizes = [part.shape[axis] for part in bridge._split_tensor_at_batch_dim(output, parts)]
-        start, stop = _row(sizes, piece.start), _row(sizes, piece.stop)
+        start = _row(sizes, piece.start)
+        stop = _row(sizes, piece.stop)
         return output.narrow(axis, start, stop - start)
 
     taken = [[rows(piece) for piece in pieces] for pieces in deliveries]
@@ -95,7 +97,8 @@ class UnevenFanIn:
     """
 
     def __init__(self, bridge: Any) -> None:
-        self._bridge, self._received = bridge, deque[list[int]]()
+        self._bridge = bridge
+        self._received = deque[list[int]]()
         around(bridge, "_communicate_shapes", self._note_shapes)
         around(bridge, "_split_tensor_at_batch_dim", self._split)
 

@@ -35,7 +35,8 @@ def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[],
     rank runs.
     """
 
-    now, first = {}, 0
+    now = {}
+    first = 0
     for module, count in zip(modules, replicas_in(modules, kept), strict=True):
         now[module] = replace(module, first=first, replicas=count)
         first = now[module].ranks.stop
@@ -59,7 +60,8 @@ class MimoRank:
     def __init__(self, now: dict[ModuleGrid, ModuleGrid], rank: int, grids: SmallerGrids) -> None:
         self.language = next(module for module in now if module.name == LANGUAGE)
         self._module = next(module for module in now if rank in now[module].ranks)
-        own, self._grids = now[self._module], grids
+        own = now[self._module]
+        self._grids = grids
         self._replica = (rank - own.first) // own.width % own.replicas
         self._position = own.ranks_of(self._replica).index(rank)
         # For the language model itself, this describes whole microbatches, one in each round.

@@ -35,7 +35,8 @@ class SmallerGrids:
 
     def __init__(self, ranks: Mapping[range, range]) -> None:
 
-        self._ranks, self._full_size = ranks, max(full.stop for full in ranks)
+        self._ranks = ranks
+        self._full_size = max(full.stop for full in ranks)
         self._twins: dict[Any, Any] = {}
         """For each smaller grid, the one that the script asked for. It has no process groups."""
         self._groups: dict[Any, Callable[[], list[list[int]]]] = {}
@@ -68,7 +69,8 @@ class SmallerGrids:
     def _as_rank(self, rank: int, places: Mapping[Any, dict[int, int]]) -> Iterator[None]:
         from megatron.training import get_args
 
-        real_rank, real_size = dist.ProcessGroup.rank, dist.ProcessGroup.size
+        real_rank = dist.ProcessGroup.rank
+        real_size = dist.ProcessGroup.size
         with (
             self.full_shapes(),
             patch.multiple(get_args(), rank=rank, world_size=self._full_size),
@@ -83,7 +85,8 @@ class SmallerGrids:
 
     def build(self, call: Call) -> None:
         given = call.arguments
-        grid, first = given["self"], given.get("rank_offset", 0)
+        grid = given["self"]
+        first = given.get("rank_offset", 0)
         full = range(first, first + prod(given["shape"]))
         if (now := self._ranks.get(full)) is None:
             call()
@@ -103,7 +106,8 @@ class SmallerGrids:
         call()
 
     def add_group(self, call: Call) -> Any:
-        group, given = call(), call.arguments
+        group = call()
+        given = call.arguments
         if (twin := self._twins.get(given["self"])) and isinstance(group, dist.ProcessGroup):
             self._groups[group] = partial(twin.get_rank_enum, given["dims"], view=given.get("view"))
         return group
@@ -114,7 +118,8 @@ def _shape_for(size: int, given: Mapping[str, Any]) -> list[int]:
 
     `given` has the arguments of the grid's constructor.
     """
-    shape, names = list(given["shape"]), given["dim_names"]
+    shape = list(given["shape"])
+    names = given["dim_names"]
     axis = replica_axis(names)
     if axis is None or size * shape[axis] % prod(shape):
         raise ValueError(

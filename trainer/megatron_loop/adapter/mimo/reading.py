@@ -125,11 +125,9 @@ def _module(name: str, grid: Any) -> ModuleGrid:
     module = ModuleGrid(name, grid.rank_offset, sizes.get("tp", 1), grid.size, replicas=1)
     if (axis := replica_axis(grid.dim_names)) is None:
         return module
-    width, replicas, stages = (
-        prod(grid.shape[:axis]),
-        grid.shape[axis],
-        prod(grid.shape[axis + 1 :]),
-    )
+    width = prod(grid.shape[:axis])
+    replicas = grid.shape[axis]
+    stages = prod(grid.shape[axis + 1 :])
     together = _ranks_together(grid) // width
     return replace(module, width=width, replicas=replicas, stages=stages, together=together)
 

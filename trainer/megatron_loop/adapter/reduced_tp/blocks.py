@@ -130,7 +130,8 @@ def _shards(chunk: Any, key_copies: int, spans_stages: bool) -> Iterator[_Shard]
     from megatron.core.utils import unwrap_model
 
     dense = parallel_state.get_data_parallel_group(with_context_parallel=True)
-    model, reduced = unwrap_model(chunk), dict(_optimizer_shards(chunk))
+    model = unwrap_model(chunk)
+    reduced = dict(_optimizer_shards(chunk))
     # With this, each layer, expert and half of a gated MLP is a tensor of its own.
     metadata = {"singleton_local_shards": True, "dp_cp_group": dense}
     try:
@@ -153,7 +154,8 @@ def _shards(chunk: Any, key_copies: int, spans_stages: bool) -> Iterator[_Shard]
             rows = list(_copied_groups(rows[0].block, model.config, key_copies))
         group = parallel_state.get_expert_data_parallel_group() if _is_expert(parameter) else dense
         elements, parts = reduced.get(parameter, (range(parameter.numel()), 1))
-        copy, copies = group.rank() // parts, group.size() // parts
+        copy = group.rank() // parts
+        copies = group.size() // parts
         is_main = not (is_tensor_copy or (is_tied_copy and spans_stages))
         master = fp8.master_shard(parameter, chunk.ddp_config)
         yield _Shard(parameter, rows, elements, copy, copies, is_main, master)
@@ -197,8 +199,10 @@ def _copied_groups(block: Block, config: Any, copies: int) -> Iterator[_Rows]:
     A query group has its queries, then as many gates if attention is gated, then a key and a value.
     """
     queries = config.num_attention_heads // config.num_query_groups * config.kv_channels
-    kinds, shared = 1 + bool(config.attention_output_gate), 2 * config.kv_channels
-    here, there = kinds * queries + shared, kinds * queries * copies + shared
+    kinds = 1 + bool(config.attention_output_gate)
+    shared = 2 * config.kv_channels
+    here = kinds * queries + shared
+    there = kinds * queries * copies + shared
     (start, *at), (rows, *row) = block.box
     for first in range(0, rows, here):
         group, copy = divmod((start + first) // here, copies)

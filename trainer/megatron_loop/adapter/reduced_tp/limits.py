@@ -203,9 +203,11 @@ def _version() -> tuple[int, int]:
 
 def _fp8_obstacles(args: dict[str, Any], own: Sizes) -> Iterator[str]:
     """Yield the attention projections that FP8 or FP4 cannot multiply, since heads stay whole."""
-    heads, groups = own.heads // own.tensor, own.query_groups // own.tensor
+    heads = own.heads // own.tensor
+    groups = own.query_groups // own.tensor
     if args["multi_latent_attention"]:
-        keys, values = args["qk_head_dim"], args["v_head_dim"]
+        keys = args["qk_head_dim"]
+        values = args["v_head_dim"]
         widths = [heads * it for it in (keys + args["qk_pos_emb_head_dim"], keys + values, values)]
     else:
         widths = [it * args["kv_channels"] for it in (heads, heads + 2 * groups)]

@@ -28,7 +28,9 @@ class PaddedLogits:
     """A vocabulary of `real` tokens in `padded` columns, as TP rank `rank` of `degree` has it."""
 
     def __init__(self, real: int, padded: int, rank: int, degree: int) -> None:
-        self._real, self._padded, self._width = real, padded, padded // degree
+        self._real = real
+        self._padded = padded
+        self._width = padded // degree
         self._real_here = max(0, real - rank * self._width)
         self._padding = f"the padding of the vocabulary from {real} to {padded} at TP{degree}"
         self._is_probed = False

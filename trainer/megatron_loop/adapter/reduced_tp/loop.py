@@ -87,7 +87,9 @@ class GuestLoop:
     def __init__(self, listener: Listener, wrap: Callable[[Any], Any]) -> None:
         from megatron.training import training
 
-        self._listener, self._wrap, self._training = listener, wrap, training
+        self._listener = listener
+        self._wrap = wrap
+        self._training = training
         self._given: dict[str, Any] = {}
 
     def advance_to(self, progress: Progress, guest: int) -> int:
@@ -124,7 +126,8 @@ class GuestLoop:
         from megatron.core import num_microbatches_calculator as batches
 
         given = self._given
-        config, model = given["config"], given["model"]
+        config = given["config"]
+        model = given["model"]
 
         def finalize(chunks: list[Any], tokens: Tensor | None = None, **named: Any) -> None:
             keep_counts(tokens)
@@ -195,7 +198,8 @@ class GuestLoop:
         self._training.dummy_train_step(self._given["train_data_iterator"])
 
     def _run_schedule(self, microbatches: int, added_tokens: int) -> Reports:
-        args, given = library.current().arguments(), self._given
+        args = library.current().arguments()
+        given = self._given
         reports: Reports = self._wrap(self._training.get_forward_backward_func())(
             forward_step_func=given["forward_step_func"],
             data_iterator=given["train_data_iterator"],

@@ -34,7 +34,8 @@ class Buffers:
 
     def __init__(self, model: Sequence[nn.Module], *, spans_stages: bool) -> None:
         self._routers = _counting_routers(model).values()
-        self._is_giver, self._gives_scale = _ranks()[:2] == (0, 0), _speaks(spans_stages)
+        self._is_giver = _ranks()[:2] == (0, 0)
+        self._gives_scale = _speaks(spans_stages)
         places: dict[str, tuple[dict[str, Any], str]] = {
             f"{name}.{key}": (module._buffers, key)
             for name, module in _modules(model)
@@ -78,12 +79,15 @@ class Sums:
 
     def __init__(self, model: Sequence[nn.Module], *, spans_stages: bool) -> None:
         routers = _counting_routers(model)
-        self._routers, self._gives_losses = routers.values(), _speaks(spans_stages)
+        self._routers = routers.values()
+        self._gives_losses = _speaks(spans_stages)
         sizes = {name: router.local_tokens_per_expert.numel() for name, router in routers.items()}
         self._all, parts = _vectors({"tokens and losses": 3 + 2 * MOST_REPORTED, **sizes})
-        self._losses, self._experts = parts[0], parts[1:]
+        self._losses = parts[0]
+        self._experts = parts[1:]
         tokens, self._lengths, reported = self._losses.values.tensor_split([1, 3])
-        self._tokens, self._reported = tokens[0], reported.view(-1, 2)
+        self._tokens = tokens[0]
+        self._reported = reported.view(-1, 2)
 
     def given(self) -> list[Held]:
         """Return the token counts and losses that this rank sends to the full-size replicas.

@@ -75,7 +75,9 @@ class PaddedModel:
     """
 
     def __init__(self, degree: int, guest: Guest, vocabulary: Callable[[], int]) -> None:
-        self._degree, self._guest, self._get_vocabulary = degree, guest, vocabulary
+        self._degree = degree
+        self._guest = guest
+        self._get_vocabulary = vocabulary
         self._full: Sizes
         self._own: Sizes
         self._args: Namespace
@@ -173,7 +175,8 @@ class PaddedModel:
                 self._logits.check_gradient(weight.main_grad)
 
     def forward(self, call: Call) -> Any:
-        given, model = call.arguments, call.arguments["self"]
+        given = call.arguments
+        model = call.arguments["self"]
         # Each packed document has its own zigzag split, so one more document moves no token.
         zigzag = self._zigzag if given.get("packed_seq_params") is None else None
         added = self._pad_inputs(given, zigzag) if self.added_tokens else 0
@@ -227,7 +230,8 @@ class PaddedModel:
         call()
 
     def route(self, call: Call) -> tuple[Tensor, Tensor]:
-        hidden, given = call.arguments["input"], call.arguments.get("padding_mask")
+        hidden = call.arguments["input"]
+        given = call.arguments.get("padding_mask")
         if self.added_tokens:
             is_padding = torch.arange(len(hidden), device=hidden.device) >= self._real_tokens()
             mask = is_padding[:, None].expand(hidden.shape[:2])

@@ -59,7 +59,8 @@ class StepsWithGuests:
     """The hooks that make Megatron's `train_step` call the `listener`."""
 
     def __init__(self, listener: Listener, replicas: Callable[[], Replicas]) -> None:
-        self._listener, self._replicas = listener, replicas
+        self._listener = listener
+        self._replicas = replicas
         self._unreduced: list[Any] | None = None
         """The model, from the start of the passes until its gradients are reduced."""
         self._has_run = False
@@ -90,7 +91,8 @@ class StepsWithGuests:
         forward_step_func: Callable[..., Any],
         **named: Any,
     ) -> Reports:
-        full_count, started = named["num_microbatches"], count(1)
+        full_count = named["num_microbatches"]
+        started = count(1)
         last = self._replicas().padded_count(full_count) * len(named["model"])
         finalize = config.finalize_model_grads_func
 

@@ -28,7 +28,8 @@ class Zigzag:
     """This rank's part of a sequence of `real` tokens, before and after it grows to `padded`."""
 
     def __init__(self, real: int, padded: int, group: Any, device: str = "cuda") -> None:
-        rank, ranks = group.rank(), group.size()
+        rank = group.rank()
+        ranks = group.size()
         before = _owners(real, ranks)
         after = _owners(padded, ranks)[:real]
         self._group = group

@@ -65,7 +65,9 @@ class RerunMachine:
     def __init__(self, judge: Judge, is_recovery: bool, repeated: int | None) -> None:
         from megatron.core import rerun_state_machine as megatron
 
-        self._judge, self._is_recovery, self._repeated = judge, is_recovery, repeated
+        self._judge = judge
+        self._is_recovery = is_recovery
+        self._repeated = repeated
         self._megatron = megatron
         self._step: int | None = None
         self._runs = 0
@@ -74,7 +76,8 @@ class RerunMachine:
         if self._step is None and self._is_recovery:
             # Megatron checks nothing in the first step of a process, but the job is past its first.
             self._megatron.get_rerun_state_machine().first_iteration_complete = True
-        self._step, self._runs = library.current().iteration(call), 0
+        self._step = library.current().iteration(call)
+        self._runs = 0
         return call()
 
     def count_run(self, call: Call) -> Any:
@@ -83,7 +86,8 @@ class RerunMachine:
         return runs
 
     def decide_exit(self, call: Call) -> Any:
-        machine, megatron = call.arguments["self"], self._megatron
+        machine = call.arguments["self"]
+        megatron = self._megatron
         if self._step is None or machine.get_mode() != megatron.RerunMode.VALIDATE_RESULTS:
             return call()
         # Megatron itself handles a checkpoint that a job under torchrun left for a rerun.
@@ -116,7 +120,8 @@ class RerunMachine:
         The injector draws from a restored random state, so the error would follow the step to any
         GPU.
         """
-        injector, is_injected = call.arguments["self"], call()
+        injector = call.arguments["self"]
+        is_injected = call()
         is_of_data = injector.error_injection_type == self._megatron.RerunDiagnostic.CORRECT_RESULT
         if self._repeated is None or self._step != self._repeated or is_of_data:
             return is_injected

@@ -57,7 +57,8 @@ class Recorder:
     """Records the passes between `start` and `stop`, for the data-parallel rank `own` of `size`."""
 
     def __init__(self, own: int = 0, size: int = 1) -> None:
-        self._own, self._size = own, size
+        self._own = own
+        self._size = size
         self._summer: Summer | None = None
         self._passes: list[_Recording] = []
         self._running: _Recording | None = None
@@ -73,7 +74,8 @@ class Recorder:
 
     def start(self) -> None:
         """Begin to record a run of a step."""
-        self._summer, self._has_replayed = Summer("cuda"), False
+        self._summer = Summer("cuda")
+        self._has_replayed = False
         hooks.attach(self)
 
     def stop(self) -> None:
@@ -145,7 +147,8 @@ class RepeatedRuns:
 
     def between_runs(self, call: Call) -> Any:
         self.recorder.stop()
-        machine, runs = call.arguments["self"], call()
+        machine = call.arguments["self"]
+        runs = call()
         is_rerun = (machine.mode.name, machine.state.name) == _RERUN
         # The trace of a rejected run stays, because an intermittent error may spare the next one.
         is_recorded = not is_rerun if self.is_repeated() else is_rerun

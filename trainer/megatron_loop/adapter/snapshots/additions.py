@@ -98,7 +98,8 @@ class Attributes(Addition):
     """Some attributes of an object, such as the counters that a fork keeps in `args`."""
 
     def __init__(self, owner: object, names: frozenset[str]) -> None:
-        self._held, self._names = vars(owner), sorted(names)
+        self._held = vars(owner)
+        self._names = sorted(names)
 
     def state_dict(self) -> dict[str, Any]:
         return {name: self._held[name] for name in self._names if name in self._held}
@@ -111,7 +112,8 @@ class ModuleEntries(Addition):
     """The entries from a module's `method` other than parameters, buffers and extra states."""
 
     def __init__(self, module: nn.Module, method: str, by_script: bool) -> None:
-        self._module, self._method = module, method
+        self._module = module
+        self._method = method
         # Every tensor-parallel layer needs its own sharded_state_dict, so that is no sign of state.
         self.is_scripts = by_script and method != "sharded_state_dict"
 

@@ -88,10 +88,8 @@ def why_not_by_code(args: Namespace, optimizers: Iterable[Any] = ()) -> str:
         return ""
     entries = _state_among(_saving_code(), _loading_code(), args)
     for each in optimizers:
-        saving, loading = (
-            _method_code(each, "sharded_state_dict"),
-            _method_code(each, "load_state_dict"),
-        )
+        saving = _method_code(each, "sharded_state_dict")
+        loading = _method_code(each, "load_state_dict")
         in_snapshot = checkpoint_code.strings_in(_method_code(each, "state_dict"))
         entries |= _state_among(saving, loading, args) - in_snapshot
     return why_lacking(entries)

@@ -142,7 +142,8 @@ def _reachable(source: list[ast.AST], flags: Mapping[str, Any]) -> Iterator[ast.
 @lru_cache(maxsize=10_000)
 def _relevant_parts(node: ast.AST) -> list[ast.AST]:
     """Return the nearest nodes below one that matter. Every recovery walks the same code again."""
-    found, below = list[ast.AST](), [*ast.iter_child_nodes(node)]
+    found = list[ast.AST]()
+    below = [*ast.iter_child_nodes(node)]
     while below:
         if isinstance(
             part := below.pop(), ast.If | ast.Assign | ast.Call | ast.Return | ast.Constant

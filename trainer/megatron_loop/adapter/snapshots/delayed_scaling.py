@@ -61,7 +61,8 @@ def casting_as_before(
     for name, module in modules.items():
         for of_weight, weight in _weights(name, module):
             if of_weight in restored:
-                scale, inverse = weight._quantizer.scale.view(1), weight._scale_inv.view(1)
+                scale = weight._quantizer.scale.view(1)
+                inverse = weight._scale_inv.view(1)
                 scale.copy_(torch.where(scale.reciprocal() == inverse, scale, inverse.reciprocal()))
     yield
     for tensor, value in zip(live, before, strict=True):

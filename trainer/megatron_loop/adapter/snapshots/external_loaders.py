@@ -142,7 +142,8 @@ class _Tracked:
     def __next__(self) -> Any:
         state, reads = self.position
         if state is None or reads >= READS_PER_STATE:
-            state, reads = self._state(), 0
+            state = self._state()
+            reads = 0
         batch = next(self.__wrapped__)
         # Energon has no state before its first microbatch.
         self.position = (self._state(), 0) if state is None else (state, reads + 1)

@@ -105,7 +105,8 @@ class WithFp8Weights:
         return is_quantized and INVERSE_SCALE + WEIGHT not in self.forms(region.parameter)
 
     def _quantize(self, name: str, start: int) -> None:
-        weight, form = self.weights[name], self.forms(name)[WEIGHT]
+        weight = self.weights[name]
+        form = self.forms(name)[WEIGHT]
         values = torch.empty(weight.shape, dtype=form.torch_dtype, device=weight.device)
         self.source.read([Region(name, WEIGHT, form, start, values.view(-1))])
         weight.copy_(values)

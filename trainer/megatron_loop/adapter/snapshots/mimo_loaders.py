@@ -40,9 +40,13 @@ class DealtLoader:
         next_step: Callable[[], tuple[int, list[int]]],
     ) -> None:
         self.loaders = {replica: SimpleNamespace(iterable=loaders[replica]) for replica in loaders}
-        self.as_replica, self._replicas, self._next_step = as_replica, replicas, next_step
-        self._rounds, self._due = 0, deque[int]()
-        self._read, self._newest = Counter[int](), dict[int, Any]()
+        self.as_replica = as_replica
+        self._replicas = replicas
+        self._next_step = next_step
+        self._rounds = 0
+        self._due = deque[int]()
+        self._read = Counter[int]()
+        self._newest = dict[int, Any]()
 
     def __iter__(self) -> DealtLoader:
         return self
@@ -76,7 +80,8 @@ class ReplicaLoaders:
     """
 
     def __init__(self, position: str, replica: int) -> None:
-        self.position, self._replica = position, replica
+        self.position = position
+        self._replica = replica
         self._tracked: dict[int, ExternalLoaders] = {}
         self._loaded: dict[int, Any] | None = None
         self.values_of_others: Iterator[dict[str, Any]] = iter(())

@@ -193,7 +193,8 @@ class OptimizerState:
         experts: Owners,
         others: Sequence[tuple[Owners, Owners]] = (),
     ) -> None:
-        self._chunks, self._optimizer = chunks, optimizer
+        self._chunks = chunks
+        self._optimizer = optimizer
         self._owners = [(dense, experts), *others] if others else [(dense, experts)] * len(chunks)
 
     @cached_property

@@ -34,8 +34,10 @@ def with_position(iterable: Any) -> Any:
 
 class _InOrder:
     def __init__(self, iterator: Any) -> None:
-        self._iterator, self._read_ahead = iterator, list[Any]()
-        self._first_digest, self._given = "", 0
+        self._iterator = iterator
+        self._read_ahead = list[Any]()
+        self._first_digest = ""
+        self._given = 0
 
     def __iter__(self) -> _InOrder:
         return self

@@ -43,7 +43,8 @@ def load_random_states(saved: dict[str, Any]) -> None:
     np.random.set_state((kind, keys, *rest))
     torch.set_rng_state(saved["torch"])
     torch.cuda.set_rng_state(saved["cuda"])
-    tracker, states = get_cuda_rng_tracker(), dict(saved["tracker"])
+    tracker = get_cuda_rng_tracker()
+    states = dict(saved["tracker"])
     live = tracker.get_states()
     # A tracker for CUDA graphs holds generators, which a captured graph may already refer to.
     if generators := [rng for rng in live.values() if not isinstance(rng, Tensor)]:

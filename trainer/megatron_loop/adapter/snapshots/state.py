@@ -78,7 +78,8 @@ class Progress(NamedTuple):
 
 def progress_at(step: int) -> Progress:
     """Return the iteration and sample counters of this rank, which is about to run `step`."""
-    held, names = counters(), (*COUNTERS, "iteration", "resume_iteration")
+    held = counters()
+    names = (*COUNTERS, "iteration", "resume_iteration")
     counted = {name: int(getattr(held, name)) for name in names if hasattr(held, name)}
     return Progress(step, counted, getattr(library.current().arguments(), "curr_iteration", step))
 
@@ -96,11 +97,14 @@ class TrainingState:
         else:
             self.position, dense, experts = _place_in_the_job(model)
             self.optimizer = OptimizerState(model, optimizer, dense, experts)
-        self.model, self.iteration, self.flops = model, 0, 0.0
+        self.model = model
+        self.iteration = 0
+        self.flops = 0.0
         self.loaders = mimo_state.loaders_of(model) or ExternalLoaders()
         self._modules = _modules_of(model)
         self._scheduler = scheduler
-        self._outermost, self._shapes = optimizer, _shapes_of(model)
+        self._outermost = optimizer
+        self._shapes = _shapes_of(model)
         trained = [p.requires_grad for chunk in model for p in chunk.parameters()]
         kinds = [type(leaf.optimizer).__name__ for leaf in self._leaves]
         structure = self._shapes, list(self._modules), trained, kinds, len(self._groups)
@@ -461,7 +465,8 @@ def _shapes_of(model: list[Any]) -> str:
     # Megatron-FSDP's modules have either its DTensors or the parameters that these were cut from.
     named = (pair for chunk in model for pair in chunk.named_parameters())
     shapes = [(name, getattr(p, "orig_param", p).shape) for name, p in named]
-    elements, digest = sum(s.numel() for _, s in shapes), xxh3_64_hexdigest(repr(shapes).encode())
+    elements = sum(s.numel() for _, s in shapes)
+    digest = xxh3_64_hexdigest(repr(shapes).encode())
     # Stored snapshots have the flag's spelling, such as dist_muon, which the container changes.
     loop = library.current()
     optimizer = getattr(loop.parsed_arguments(), "optimizer", None) or loop.arguments().optimizer

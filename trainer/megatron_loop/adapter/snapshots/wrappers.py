@@ -154,7 +154,8 @@ class _Calls:
             return self.call(function.__func__, [_constant(function.__self__), *given], named, rest)
         if origins.is_transparent(function):
             return self.call(function.__wrapped__, given, named, rest)
-        values, name = [*given, *named.values(), rest or _PLAIN], origins.full_name(function)
+        values = [*given, *named.values(), rest or _PLAIN]
+        name = origins.full_name(function)
         if function is print:  # A framework may have replaced it with its logger.
             name = "builtins.print"
         module, _, short = name.rpartition(".")
@@ -211,7 +212,9 @@ class _Body:
     def __init__(self, function: FunctionType, calls: _Calls) -> None:
         if (definition := definition_of(function)) is None:
             raise _Suspect
-        self._function, self._definition, self._calls = function, definition, calls
+        self._function = function
+        self._definition = definition
+        self._calls = calls
         self._variables: dict[str, _Value] = {}
         self._result = _PLAIN
         stock = _statements(calls.original(function.__code__.co_name))
@@ -384,7 +387,8 @@ class _Body:
             case ast.Tuple(parts):
                 return _either(_PLAIN, *self._values(parts))
             case ast.IfExp(test, first, second):
-                condition, value = self._value(test), _either(*self._values([first, second]))
+                condition = self._value(test)
+                value = _either(*self._values([first, second]))
                 return value if value.kind else _made_of([condition])
             case ast.NamedExpr(target, inner):
                 self._assign(target, value := self._value(inner))
@@ -401,7 +405,8 @@ class _Body:
         keywords = [it for it in node.keywords if not ast.unparse(it).startswith("file=sys.std")]
         named = {it.arg: self._value(it.value) for it in keywords if it.arg}
         starred = self._values([*node.args[count:], *(it.value for it in keywords if not it.arg)])
-        values, function = [*given, *named.values(), *starred], self._value(node.func)
+        values = [*given, *named.values(), *starred]
+        function = self._value(node.func)
         if isinstance(node.func, ast.Attribute) and not _is_own_or_of_module(
             function.known, owner := self._value(node.func.value)
         ):
@@ -419,11 +424,13 @@ class _Body:
     def _is_local(self, name: str) -> bool:
         code = self._function.__code__
         # The variable of a comprehension may be in none of these.
-        own, others = code.co_varnames + code.co_cellvars, code.co_names + code.co_freevars
+        own = code.co_varnames + code.co_cellvars
+        others = code.co_names + code.co_freevars
         return name in own or name not in others
 
     def _look_up(self, name: str) -> _Value:
-        function, code = self._function, self._function.__code__
+        function = self._function
+        code = self._function.__code__
         if name in self._variables or name in code.co_varnames:
             return self._variables.get(name, _STATE)
         found = function.__globals__.get(name, vars(builtins).get(name, _UNKNOWN))

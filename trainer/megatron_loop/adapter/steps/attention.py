@@ -72,8 +72,11 @@ class _Layer:
     """Times either the `core` attention of a layer, or the projection that follows it."""
 
     def __init__(self, core: Any, projection: nn.Module | None, timer: Timer) -> None:
-        self._core, self._projection, self._timer = core, projection, timer
-        self._shapes, self._times_projection = set[Any](), False
+        self._core = core
+        self._projection = projection
+        self._timer = timer
+        self._shapes = set[Any]()
+        self._times_projection = False
         self._skips_padding = type(core).__name__ == "TEDotProductAttention"
         config = core.config
         if config.context_parallel_size > 1 or any(getattr(config, it, False) for it in _SHARING):
@@ -99,7 +102,8 @@ class _Layer:
         linear: Any = sys.modules.get(_LINEAR)
         if not (given and hasattr(linear, "general_gemm")):
             return forward(*given, **named)
-        matmul, tokens = linear.general_gemm, math.prod(given[0].shape[:-1])
+        matmul = linear.general_gemm
+        tokens = math.prod(given[0].shape[:-1])
 
         def first_matmul(*operands: Any, **options: Any) -> Any:
             linear.general_gemm, call = matmul, partial(matmul, *operands, **options)

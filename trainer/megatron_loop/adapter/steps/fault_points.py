@@ -53,13 +53,16 @@ class FaultPoints:
     """The hooks that fire injected faults."""
 
     def __init__(self, injector: FaultInjector, first_step: int) -> None:
-        self._injector, self._step, self._run = injector, first_step, 0
+        self._injector = injector
+        self._step = first_step
+        self._run = 0
         self._unfinalized: int | None = None
         self._loop = library.current()
 
     def in_schedule(self, schedule: Callable[..., Any], step: int) -> Callable[..., Any]:
         """Wrap Megatron's forward-backward function to trigger the faults injected into `step`."""
-        self._step, self._run = step, 0
+        self._step = step
+        self._run = 0
         return schedule if self._injector.is_idle else partial(self._passes, schedule)
 
     def _fire(self, phase: FaultPhase) -> None:

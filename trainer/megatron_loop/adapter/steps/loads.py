@@ -54,7 +54,8 @@ class MegatronLoads:
     """
 
     def __init__(self, guard: Callable[[], AbstractContextManager[None]], folders: Folders) -> None:
-        self._guard, self._folders = guard, folders
+        self._guard = guard
+        self._folders = folders
         self._restore: Callable[[TrainingState], None] | None = None
         self._restored: TrainingState | None = None
         self._edit: Callable[[Namespace], None] = lambda _: None
@@ -139,7 +140,8 @@ class MegatronLoads:
                 )
             restore(state)
 
-        self._edit, self._restore = edit, warn_and_restore
+        self._edit = edit
+        self._restore = warn_and_restore
 
     def load_checkpoint(self, iteration: int) -> None:
         """Make Megatron load the full state of `iteration` from --save, whatever the flags say."""
@@ -149,7 +151,8 @@ class MegatronLoads:
                 args.override_ckpt_iteration = iteration
                 return
             self._folders = self._folders._replace(is_loaded=True)
-            args.load, args.ckpt_step = self._folders.save, iteration
+            args.load = self._folders.save
+            args.ckpt_step = iteration
             vars(args).update(FULL_LOAD, moe_use_upcycling=False)
             args.pretrained_checkpoint = args.override_ckpt_iteration = None
 
@@ -206,7 +209,8 @@ class MegatronLoads:
             vars(args).update(given)
             return loaded
 
-        self._edit, self._load = note_and_edit, load_own
+        self._edit = note_and_edit
+        self._load = load_own
 
     def _choosing_non_persistent(self) -> AbstractContextManager[Any]:
         """Hide non-persistent checkpoints but the plan's, since Megatron prefers a newer one."""

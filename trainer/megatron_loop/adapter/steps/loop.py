@@ -119,7 +119,8 @@ class TrainingLoop(ABC):
     def __init__(self, listener: Listener, job_started: float) -> None:
         self._has_begun = self._was_skipped = False
         self.has_exited = self._has_decided_exit = self._is_told_to_exit = False
-        self._listener, self._job_started = listener, job_started
+        self._listener = listener
+        self._job_started = job_started
         self._state: TrainingState
         self._train_arguments: dict[str, Any] = {}
         self._library = library.current()
@@ -175,7 +176,8 @@ class TrainingLoop(ABC):
         """Tell the listener of a step that is about to end, unless it has been logged."""
 
     def build_iterators(self, call: Call) -> Any:
-        args, state = self._library.arguments(), self._state
+        args = self._library.arguments()
+        state = self._state
         is_external = args.dataloader_type == "external"
         state.loaders.track(iterators := call(), is_external=is_external)
         is_from_checkpoint = state.iteration > 0 and not state.is_from_snapshot
@@ -335,7 +337,8 @@ class MegatronLoop(TrainingLoop):
         self._step_flops: float | None = None
 
     def save(self) -> None:
-        save, state = Name.parse("save_checkpoint_and_time").in_use(), self._state
+        save = Name.parse("save_checkpoint_and_time").in_use()
+        state = self._state
         known = self._train_arguments | {
             "iteration": state.iteration,
             "num_floating_point_operations_so_far": state.flops,

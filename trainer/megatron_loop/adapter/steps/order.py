@@ -45,7 +45,8 @@ def _name_in_loop(function: object) -> str:
     """Return the name of a function that the loop or its copy defines and that is hooked, or ""."""
     if type(function) is not FunctionType:
         return ""
-    name, home = function.__name__, function.__globals__
+    name = function.__name__
+    home = function.__globals__
     is_copied = copies.is_loops(home) and any(vars(it) is home for it in copies.modules_with(name))
     return name if is_copied or home.get("__name__") == library.current().LOOP else ""
 
@@ -71,7 +72,8 @@ class StepOrder:
 
     def begin(self, step: int) -> None:
         """Note a call of `train_step`."""
-        self._begun, self._has_passes = step, False
+        self._begun = step
+        self._has_passes = False
 
     def end_passes(self) -> None:
         """Note that the schedule has returned, so the optimizer waits for the snapshot's copy."""
@@ -79,7 +81,8 @@ class StepOrder:
 
     def log(self, step: int) -> bool:
         """Note that a step is logged, and return whether that is the first time."""
-        is_first, self._logged = step != self._logged, step
+        is_first = step != self._logged
+        self._logged = step
         return is_first
 
     def lacks_log(self, step: int) -> bool:
@@ -99,5 +102,7 @@ class StepOrder:
                 "could overtake a snapshot; assign your schedule to get_forward_backward_func in "
                 "Megatron's training module instead"
             )
-        is_first, self._begun, self._ended = step != self._ended, None, step
+        is_first = step != self._ended
+        self._begun = None
+        self._ended = step
         return is_first

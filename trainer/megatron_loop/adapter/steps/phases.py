@@ -29,7 +29,8 @@ class Phases:
     """The hooks that check the blend. The job's `token` tells a recovery from a new launch."""
 
     def __init__(self, token: str) -> None:
-        self._token, self._configs = token, list[Any]()
+        self._token = token
+        self._configs = list[Any]()
 
     def build(self, call: Call) -> Any:
         self._configs.append(call.arguments["self"].config)
@@ -37,7 +38,8 @@ class Phases:
 
     def train(self, call: Call) -> Any:
         loop = library.current()
-        args, launch = loop.arguments(), _digest(self._token)
+        args = loop.arguments()
+        launch = _digest(self._token)
         if (transitions := getattr(args, "phase_transition_iterations", None)) and args.save:
             # Any flag may select the data of a script that builds its own data sets.
             blend = _digest([*map(_training_data, self._configs)] or sys.argv)

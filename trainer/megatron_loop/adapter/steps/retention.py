@@ -20,7 +20,8 @@ class MostRecent:
     def __init__(
         self, is_in_spike: Callable[[], bool], widen: Callable[[str, int, int | None], int]
     ) -> None:
-        self._is_in_spike, self._widen = is_in_spike, widen
+        self._is_in_spike = is_in_spike
+        self._widen = widen
 
     def delete_older(self, call: Call) -> None:
         if self._is_in_spike():
@@ -31,6 +32,7 @@ class MostRecent:
         given = call.arguments
         count = given.get("leave_ckpt_num")
         if count and "save_dir" in given:
-            folder, newest = str(given["save_dir"]), given.get("max_iteration")
+            folder = str(given["save_dir"])
+            newest = given.get("max_iteration")
             given["leave_ckpt_num"] = self._widen(folder, count, newest)
         call()

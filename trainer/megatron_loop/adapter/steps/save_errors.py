@@ -47,8 +47,11 @@ class SaveErrors:
         writer: SaveWriter,
     ) -> None:
         self._writer = writer
-        self._agree, self._failed, self._writing = agree, failed, writing
-        self._non_persistent_begins, self._displaced = non_persistent_begins, displaced
+        self._agree = agree
+        self._failed = failed
+        self._writing = writing
+        self._non_persistent_begins = non_persistent_begins
+        self._displaced = displaced
         self._is_saved = is_saved
         self._write: JointWrite | None = None
         self._step: int | None = None
@@ -90,7 +93,8 @@ class SaveErrors:
             call()
             return
         self._write.meet()
-        request, step = call.arguments["async_request"], self._step
+        request = call.arguments["async_request"]
+        step = self._step
         parts = list(request.finalize_fns)
 
         def finalize() -> None:
@@ -115,7 +119,8 @@ class SaveErrors:
 
     def _attempt(self, work: Callable[[], object], step: Callable[[], int | None]) -> bool:
         # An asynchronous save may have to finalize the previous one, to reuse its memory.
-        outer, write = self._write, JointWrite(self._agree)
+        outer = self._write
+        write = JointWrite(self._agree)
         with self._writing():
             self._write = write
             try:

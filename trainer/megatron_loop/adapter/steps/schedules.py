@@ -40,7 +40,8 @@ class ScheduleLookup:
 
     def _run(self, *given: Any, **named: Any) -> Any:
         # A script's schedule may itself look up Megatron's.
-        schedule, self._schedule = self._schedule, None
+        schedule = self._schedule
+        self._schedule = None
         assert schedule is not None
         try:
             return schedule(*given, **named)

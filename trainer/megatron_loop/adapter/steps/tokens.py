@@ -19,7 +19,8 @@ def tokens_of(samples: int, packed: float | None, args: Namespace, model: Sequen
         return round(packed)
     if getattr(args, "sft", False) and (row := getattr(args, "max_seq_length_per_sample", None)):
         return int(samples * row)
-    encoder, decoder = args.seq_length or 0, getattr(args, "decoder_seq_length", None)
+    encoder = args.seq_length or 0
+    decoder = getattr(args, "decoder_seq_length", None)
     if decoder and any(kind.__name__ == "T5Model" for kind in type(unwrap_model(model[0])).__mro__):
         return int(samples * (encoder + decoder))
     # In a vision-language model, the decoder's length includes the tokens of the images.

@@ -30,7 +30,8 @@ class SourceCode(torch.utils.data.Dataset[Tensor]):
     def __init__(self, samples: int, seq_length: int) -> None:
         files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
         self.text = b"".join(file.read_bytes() for file in files)
-        self.samples, self.length = samples, seq_length + 1
+        self.samples = samples
+        self.length = seq_length + 1
 
     def __len__(self) -> int:
         return self.samples
@@ -47,7 +48,8 @@ def datasets_provider(
 
 
 def loss_func(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
-    loss, tokens = losses.float().sum(), losses.new_tensor(losses.numel(), dtype=torch.int)
+    loss = losses.float().sum()
+    tokens = losses.new_tensor(losses.numel(), dtype=torch.int)
     return loss, tokens, {"lm loss": torch.stack([loss.detach(), tokens])}
 
 
@@ -55,7 +57,8 @@ def forward_step(
     data_iterator: Iterator[Tensor], model: torch.nn.Module
 ) -> tuple[Tensor, Callable[..., Any]]:
     text = next(data_iterator).cuda()
-    tokens, labels = text[:, :-1].contiguous(), text[:, 1:].contiguous()
+    tokens = text[:, :-1].contiguous()
+    labels = text[:, 1:].contiguous()
     positions = torch.arange(tokens.shape[1], device=text.device).expand_as(tokens)
     return model(tokens, positions, None, labels=labels), loss_func
 
@@ -64,7 +67,8 @@ class ForTheDemo(Callback):  # type: ignore[misc]
     """Only `everstep demo` needs this. Your own script does not."""
 
     def on_log(self, context: Any) -> None:
-        iteration, loss = context.train_state.iteration, context.loss_dict["lm loss"].item()
+        iteration = context.train_state.iteration
+        loss = context.loss_dict["lm loss"].item()
         # Megatron's own line has seven digits, too few to compare bits.
         print_rank_last(f"iteration {iteration} | exact loss: {loss} |")
         # This job is so short that it could end before a lost GPU has rejoined it.

@@ -86,7 +86,9 @@ class Progress:
     """A tracker of this process's current iteration, which writes the records."""
 
     def __init__(self) -> None:
-        self._iteration, self._microbatches, self._began = 0, 0, 0.0
+        self._iteration = 0
+        self._microbatches = 0
+        self._began = 0.0
         self._started: float | None = time.monotonic()
 
     def train_step(self, call: Callable[[], Any], iteration: int, **_: Any) -> Any:
@@ -97,7 +99,9 @@ class Progress:
                 torch.distributed.new_group(timeout=timedelta(hours=1))
             free, total = torch.cuda.mem_get_info()
             _record("start", at=self._started, used_bytes=total - free)
-        self._iteration, self._microbatches, self._started = iteration + 1, 0, None
+        self._iteration = iteration + 1
+        self._microbatches = 0
+        self._started = None
         if self._iteration == SPARE_AWAITED_IN and (journal := get_args().await_spare):
             while '"spare_warmed"' not in Path(journal).read_text():
                 time.sleep(0.5)
@@ -170,7 +174,8 @@ def _on_this_cp_rank(sequences: Tensor) -> Tensor:
 
 
 def _loss(losses: Tensor) -> tuple[Tensor, Tensor, dict[str, Tensor]]:
-    loss, tokens = losses.float().sum(), torch.ones_like(losses, dtype=torch.int).sum().int()
+    loss = losses.float().sum()
+    tokens = torch.ones_like(losses, dtype=torch.int).sum().int()
     return loss, tokens, {"lm loss": torch.stack([loss.detach(), tokens])}
 
 
@@ -189,7 +194,8 @@ def main() -> None:
     def forward_step(iterator: Iterator[Tensor], model: Any) -> tuple[Tensor, Callable[..., Any]]:
         progress.microbatch_begins()
         text = next(iterator).cuda(non_blocking=True)
-        tokens, labels = text[:, :-1].contiguous(), text[:, 1:].contiguous()
+        tokens = text[:, :-1].contiguous()
+        labels = text[:, 1:].contiguous()
         positions = torch.arange(tokens.shape[1], device=text.device).expand_as(tokens)
         tokens, positions, labels = map(_on_this_cp_rank, (tokens, positions, labels))
         return model(tokens, positions, None, labels=labels), _loss
