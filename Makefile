@@ -131,7 +131,7 @@ $(WHEELS)/unpacked:
 # Three suites run at a time, so that two cores stay busy while one waits for a lease to expire. The
 # short suites come last, and the planted bugs take whatever time is still idle.
 SUITES := test-megatron-loop test-kubernetes test-own-loop test-real-nccl test-services test-slurm \
-	test-bridge-and-verify test-conformance test-engine test-rest test-gpu-check test-oldest-megatron \
+	test-rest test-bridge-and-verify test-conformance test-engine test-gpu-check test-oldest-megatron \
 	test-installed check-workflows
 test-all: setup-all conda-setup ## Run the rest of CI's tests (30 minutes, needs micromamba)
 	@$(PYTHON) -m tests.suites --jobs 3 $(SUITES) --background test-planted-bugs
@@ -215,11 +215,11 @@ UNIT_TESTS := tests/simulated/jobs tests/unit
 test-unit: $(STAMP)
 	$(PYTEST) -n auto --dist worksteal $(UNIT_TESTS)
 
-OWN_LOOP_RECOVERY_TESTS := tests/e2e/jobs/test_kills.py
+OWN_LOOP_RECOVERY_TESTS := tests/own_loop/jobs/test_kills.py
 test-own-loop-recovery: $(STAMP)
 	$(PYTEST) $(OWN_LOOP_RECOVERY_TESTS)
 
-MEGATRON_RECOVERY_TESTS := $(addprefix tests/gpu/megatron_loop/,test_same_bits_as_stock.py test_guests_come_and_go.py)
+MEGATRON_RECOVERY_TESTS := $(addprefix tests/megatron/,recoveries/test_same_bits_as_stock.py guests/test_guests_come_and_go.py)
 # Beside a CUDA build of torch, the emulator gets a CPU build as an add-on.
 IS_FOR_GPUS := from torch import version; print(version.cuda or version.hip or "")
 EMULATORS_TORCH = $(if $(shell $(BIN)/python -I -c '$(IS_FOR_GPUS)'),$(CPU_TORCH))
@@ -238,7 +238,7 @@ test-services: kube-install $(VENV)/packages/oldest-protobuf
 	$(call path,$(VENV)/packages/oldest-protobuf) $(PYTEST) tests/integration/store/test_conformance.py -k etcd
 
 # One real job for each area of everstep's own loop, and what the releases have stored.
-OWN_LOOP_TESTS := tests/e2e/jobs tests/e2e/scripts tests/e2e/weights tests/released tests/integration/gloo tests/gpu/cuda
+OWN_LOOP_TESTS := tests/own_loop tests/e2e/weights tests/released
 test-own-loop: setup-all emulators-torch
 	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) $(OWN_LOOP_TESTS) $(OWN_LOOP_RECOVERY_TESTS:%=--ignore %)
 
@@ -255,20 +255,21 @@ check-workflows: $(WORKFLOW_LINTER)
 	$(WORKFLOW_LINTER)
 
 # Whatever no other suite names runs here, so that a new directory of tests cannot be forgotten.
-test-rest: setup-all
-	$(PYTEST) tests $(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
+test-rest: setup-all emulators-torch
+	$(if $(EMULATORS_TORCH),$(call path,$(CPU_TORCH))) $(PYTEST) tests \
+		$(addprefix --ignore ,$(UNIT_TESTS) $(SERVICE_TESTS) $(OWN_LOOP_TESTS) \
 		tests/e2e/kubernetes tests/e2e/slurm tests/simulated/planted_bugs)
 
 # The suites of `make test-all` in .venv-conda.
 
 # These share no imports with the other jobs on Megatron's loop, whose suite would otherwise end last.
-UNSHARED_TESTS := $(addprefix tests/gpu/megatron_loop/,test_bridge.py test_bridge_mimo.py test_verify.py)
+UNSHARED_TESTS := $(addprefix tests/megatron/,scripts/test_bridge.py scripts/test_bridge_mimo.py operations/test_verify.py)
 test-bridge-and-verify: conda-setup
 	$(call conda-pytest) $(UNSHARED_TESTS)
 
 # Its jobs on several nodes take etcd from .venv.
 test-megatron-loop: $(STAMP) conda-setup
-	$(call conda-pytest) tests/gpu/megatron_loop $(addprefix --ignore ,$(MEGATRON_RECOVERY_TESTS) $(UNSHARED_TESTS))
+	$(call conda-pytest) tests/megatron $(addprefix --ignore ,$(MEGATRON_RECOVERY_TESTS) $(UNSHARED_TESTS))
 
 # Scripts under torchrun and under everstep. Asynchronous saves need nvidia-resiliency-ext.
 CONFORMANCE = $(call conda-pytest,$(CONDA)/packages/nvrx) tests/gpu/conformance
@@ -276,12 +277,12 @@ test-conformance: $(STAMP) conda-setup
 	$(CONFORMANCE)
 
 # The emulator's kernels and the runs of stock Megatron, and the other tests that need its scripts.
-ENGINE_TESTS := tests/gpu/transformer_engine tests/gpu/stock_megatron
+ENGINE_TESTS := tests/gpu/transformer_engine tests/gpu/stock_megatron tests/own_loop/engine
 test-engine: conda-setup
 	$(call conda-pytest) $(ENGINE_TESTS) tests/e2e/scripts/test_megatron_lm_loop.py tests/released/test_released_megatron_lm.py
 
 test-oldest-megatron: conda-setup
-	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/gpu/megatron_loop/test_any_version.py
+	$(call conda-pytest,$(OLDEST)) -m chaos -k recovers tests/megatron/scripts/test_any_version.py
 
 # One check of Megatron's loop, which must not be skipped, from the installed package alone.
 test-gpu-check: conda-install

@@ -102,7 +102,7 @@ class Cost(NamedTuple):
 def counted(job: Job, folder: Path) -> tuple[GuestSize, Cost]:
     """Run the job, and return the guest that it got, with its cost."""
     # The emulated Transformer Engine belongs to the tests, which are untyped.
-    jobs = import_module("tests.gpu.megatron_loop.counted_guests")
+    jobs = import_module("tests.megatron.support.counted_guests")
     lines = jobs.count(folder, job.flags, 2 * job.tensor * job.context * job.stages)
     of_guest = [line for line in lines if "guest" in line]
     healthy = max(line["flops"] for line in lines if "guest" not in line)

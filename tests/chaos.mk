@@ -1,37 +1,20 @@
 # The parts of `make chaos`, which run the tests with the marker `chaos`. Each part is sized for
 # about an hour on two cores, so split one that grows beyond that.
 
-MEGATRON_AREAS := recoveries guests shrinking state operations
+MEGATRON_AREAS := recoveries guests shrinking state operations scripts
 REAL_NCCL_PARTS := $(addprefix chaos-real-nccl-,$(OLDER_TORCHES) $(NEWEST_TORCH))
-CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) scripts long-run conformance combinations \
+CHAOS_PARTS := $(REAL_NCCL_PARTS) $(addprefix chaos-,$(MEGATRON_AREAS) long-run conformance combinations \
 	next-megatron marathon-slurm marathon-kubernetes versions gpu-check first-day kubernetes slurm mounts simulation properties \
 	own-loop-jobs own-loop-numerics own-loop-on-gpus own-loop-engine rest)
 .PHONY: $(CHAOS_PARTS) chaos-real-nccl
 
-# Megatron's loop. These are patterns of the files in tests/gpu/megatron_loop.
-
-recoveries.files := same_bits_as_stock *communicators surviving_ranks warm_spares falling_back repeated_step \
-	running_again levels failing_loads failing_saves storage_faults on_several_hosts partition_* clock_jumps
-guests.files := *guests* gpu_memory wrong_layouts
-shrinking.files := fewer_replicas without_a_spare shrinking_* scaling_* batch_tolerance microbatch_groups \
-	ramps_and_phases bert_and_t5 mimo
-state.files := fp8 fsdp muon rarer_* own_state state_* restoring without_snapshots
-operations.files := hangs_* naming_the_gpu reruns_* *spikes bad_data skipped_batches rollback_requests \
-	documents_* injecting_* profiling_* updates verify what_a_job_leaves
-
-files-of = $(foreach area,$(1),$(wildcard $($(area).files:%=tests/gpu/megatron_loop/test_%.py)))
-LONG_RUN := tests/gpu/megatron_loop/long_run
+# Megatron's loop, with a part for each folder of tests/megatron.
 
 $(MEGATRON_AREAS:%=chaos-%): chaos-%: $(STAMP) conda-setup $(CONDA)/packages/loaders
-	$(call conda-pytest) -m chaos $(call files-of,$*)
-
-# Bridge, data loaders and unusual scripts, and any new file that no area names.
-chaos-scripts: $(STAMP) conda-setup $(CONDA)/packages/loaders
-	$(call conda-pytest) -m chaos tests/gpu/megatron_loop \
-		$(addprefix --ignore ,$(LONG_RUN) $(call files-of,$(MEGATRON_AREAS)))
+	$(call conda-pytest) -m chaos tests/megatron/$*
 
 chaos-long-run: $(STAMP) conda-setup
-	$(call conda-pytest) -m chaos $(LONG_RUN)
+	$(call conda-pytest) -m chaos tests/megatron/long_run
 
 # EVERSTEP_SEED chooses the troubles. Slurm needs root and `make system-tools`.
 MARATHON := tests/e2e/marathon
@@ -99,26 +82,26 @@ chaos-properties: setup-all
 PYTEST_IN_PAIRS = $(PYTEST) -n 2 --dist loadfile
 
 chaos-own-loop-jobs: setup-all
-	$(PYTEST_IN_PAIRS) -m chaos tests/e2e/jobs
+	$(PYTEST_IN_PAIRS) -m chaos tests/own_loop/jobs
 	$(MAKE) test-installed INSTALLED_COMMAND='demo --loop everstep'
 
-NUMERICS_TESTS := tests/integration/gloo tests/gpu/cuda
+NUMERICS_TESTS := tests/own_loop/gloo tests/own_loop/cuda
 chaos-own-loop-numerics: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos $(NUMERICS_TESTS)
 
-# These files of tests/e2e/jobs run a second time, on emulated GPUs.
+# These files of tests/own_loop/jobs run a second time, on emulated GPUs.
 ON_GPUS := anomalies corruption kills recoveries restores saves sequences spares expert_parallel_jobs
 chaos-own-loop-on-gpus: $(STAMP)
 	$(BIN)/python -m tests.emulator --gpus 16 -- $(PYTEST_IN_PAIRS) -m 'chaos or not chaos' \
-		$(ON_GPUS:%=tests/e2e/jobs/test_%.py) tests/integration/gloo/test_sharded_optimizer.py
+		$(ON_GPUS:%=tests/own_loop/jobs/test_%.py) tests/own_loop/gloo/test_sharded_optimizer.py
 
 chaos-own-loop-engine: conda-setup
 	$(call conda-pytest) -m chaos $(ENGINE_TESTS)
 
-# Weights, torchrun and whatever else no other part names.
+# Weights, scripts, torchrun, the emulator and whatever else no other part names.
 chaos-rest: setup-all
 	$(PYTEST_IN_PAIRS) -m chaos tests \
-		$(addprefix --ignore ,tests/e2e/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
+		$(addprefix --ignore ,tests/own_loop/jobs $(NUMERICS_TESTS) $(MARATHON) tests/e2e/kubernetes tests/e2e/slurm \
 		tests/mounts tests/integration/processes)
 	$(PYTEST) -m chaos tests/integration/processes
 
@@ -127,20 +110,20 @@ chaos-rest: setup-all
 .PHONY: test-add-ons test-newest-versions test-vendor test-vendor-all test-s3
 
 test-add-ons: conda-setup
-	$(call conda-pytest,$(OLDEST)) -m chaos tests/gpu/megatron_loop/test_any_version.py
-	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/gpu/megatron_loop/,test_muon.py test_reference_model.py)
+	$(call conda-pytest,$(OLDEST)) -m chaos tests/megatron/scripts/test_any_version.py
+	$(call conda-pytest,$(MUON)) -m chaos $(addprefix tests/megatron/,state/test_muon.py scripts/test_reference_model.py)
 	$(call conda-pytest,$(CONDA)/packages/nvrx) -m chaos \
-		$(addprefix tests/gpu/megatron_loop/,test_asynchronous_saves.py test_nvlink_domains.py test_documents_and_bad_gpus.py \
-		test_root_causes.py test_dying_neighbors.py)
+		$(addprefix tests/megatron/,state/test_asynchronous_saves.py recoveries/test_nvlink_domains.py operations/test_documents_and_bad_gpus.py \
+		recoveries/test_root_causes.py recoveries/test_dying_neighbors.py)
 
 test-newest-versions: conda-setup
 	$(call conda-pytest) $(MEGATRON_RECOVERY_TESTS)
 	$(call conda-pytest) -m 'chaos or not chaos' -k 'megatron_lm or beside or regains or uneven_shards or fast_paths' \
-		tests/e2e/scripts/test_megatron_lm.py tests/integration/gloo/test_models.py tests/integration/gloo/test_models_beside_megatron.py
+		tests/own_loop/scripts/test_megatron_lm.py tests/own_loop/gloo/test_models.py tests/own_loop/gloo/test_models_beside_megatron.py
 	$(call conda-pytest) $(addprefix tests/unit/,ntp/uneven/sync ntp/uneven/model/test_rotary.py trainer/own_loop/step/test_optim.py)
 
 # A job whose two nodes talk through etcd, with the old packages of a vendor's container.
-TWO_NODE_TEST := tests/e2e/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
+TWO_NODE_TEST := tests/own_loop/jobs/test_separate_processes.py::test_sigterm_to_all_processes_on_all_hosts_saves_the_job
 test-vendor: $(STAMP)
 	$(if $(filter 3.11 3.12,$(shell $(BIN)/python -c '$(SAY_VERSION)')), \
 		make $(VENV)/packages/vendor && $(call path,$(VENV)/packages/vendor) $(PYTEST) -m chaos $(TWO_NODE_TEST), \
@@ -152,9 +135,9 @@ test-vendor-all: $(STAMP) $(VENDOR)/packages/triton $(VENDOR)/packages/triton33
 	$(call vendor-pytest,triton33) -m chaos tests/unit/ntp/common/test_without_triton.py
 	$(call vendor-pytest,triton) $(addprefix tests/unit/,elastic/checkpoint elastic/protocol trainer/config) \
 		--ignore tests/unit/trainer/config/test_input_limits.py \
-		tests/gpu/megatron_loop/test_on_several_hosts.py
-	$(call vendor-pytest,triton) -m chaos -k rolls_back tests/gpu/cuda/test_jobs_on_gpus.py
+		tests/megatron/recoveries/test_on_several_hosts.py
+	$(call vendor-pytest,triton) -m chaos -k rolls_back tests/own_loop/cuda/test_jobs_on_gpus.py
 
 WEED := $(VENV)/packages/seaweedfs-$(SEAWEEDFS)/bin/weed
 test-s3: $(WEED) $(VENV)/packages/s3fs
-	EVERSTEP_WEED=$(abspath $(WEED)) $(call path,$(VENV)/packages/s3fs) $(PYTEST) -m chaos tests/e2e/jobs/test_s3.py
+	EVERSTEP_WEED=$(abspath $(WEED)) $(call path,$(VENV)/packages/s3fs) $(PYTEST) -m chaos tests/own_loop/jobs/test_s3.py

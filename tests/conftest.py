@@ -1,8 +1,9 @@
-"""Restores the default signal handlers, and reports the planted bugs that the tests caught."""
+"""Prepares the tests' process, and reports the tests left out and the planted bugs caught."""
 
 import gc
 import os
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,15 +21,19 @@ in_subprocess._ask = measuring.ask
 # Each search for garbage would go through all that torch and thousands of tests have defined.
 gc.set_threshold(50_000)
 properties.load_profile()
-# These folders need megatron-core 0.19 or newer, so they run only where a suite names them.
-collect_ignore = [
-    "gpu/transformer_engine",
-    "gpu/megatron_loop",
-    "gpu/stock_megatron",
-    "gpu/conformance",
-    "gpu/next_megatron",
-    "gpu/real_nccl",
-]
+
+SEPARATE_SUITES = {
+    "megatron": "test-megatron-recovery test-megatron-loop test-bridge-and-verify",
+    "gpu/conformance": "test-conformance",
+    "gpu/next_megatron": "chaos-next-megatron",
+    "gpu/real_nccl": "test-real-nccl",
+    "gpu/stock_megatron": "test-engine",
+    "gpu/transformer_engine": "test-engine",
+    "own_loop/engine": "test-engine",
+}
+"""Folders that need megatron-core 0.19 or newer, and the targets of make that run them."""
+collect_ignore = list(SEPARATE_SUITES)
+_DESELECTED_CHAOS = pytest.StashKey[bool]()
 
 
 def pytest_configure() -> None:
@@ -43,6 +48,26 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Lengthen the property tests if EVERSTEP_SEARCH is set."""
     properties.extend_search(items)
+
+
+def pytest_deselected(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("chaos"):
+            item.config.stash[_DESELECTED_CHAOS] = True
+
+
+def left_out(config: pytest.Config) -> Iterator[str]:
+    """Say which tests below the given paths do not run, and how to run them."""
+    paths = [(config.invocation_params.dir / each).resolve() for each in config.args]
+    for name, targets in SEPARATE_SUITES.items():
+        folder = Path(__file__).resolve().parent / name
+        if folder not in paths and any(path in folder.parents for path in paths):
+            yield f"Left out tests/{name}, which needs other packages. Run: make {targets}"
+    if config.option.markexpr == "not chaos":
+        # With -n, only the workers know what they have deselected.
+        is_parallel = config.getoption("numprocesses", None)
+        if is_parallel or config.stash.get(_DESELECTED_CHAOS, False):
+            yield "Left out the slow tests marked chaos. Add: -m 'chaos or not chaos'"
 
 
 def pytest_collection_finish() -> None:
@@ -67,7 +92,9 @@ def pytest_runtest_protocol():
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """List what the tests of planted bugs recorded."""
+    """List what was left out, and what the tests of planted bugs recorded."""
+    for line in left_out(terminalreporter.config):
+        terminalreporter.write_line(line, yellow=True)
     caught = [
         value
         for report in terminalreporter.stats.get("passed", [])

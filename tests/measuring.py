@@ -11,7 +11,7 @@ in_a_new_process = in_subprocess._ask
 
 
 def ask(function, question, _doing):
-    from tests.e2e.jobs.forked import server
+    from tests.support.forked import server
 
     with tempfile.TemporaryDirectory() as folder:
         child = server().start(
@@ -26,7 +26,7 @@ def ask(function, question, _doing):
 
 
 def _answer(connection, function, question, folder, path):
-    from tests.e2e.jobs.forked import reply_without_gpus
+    from tests.support.forked import reply_without_gpus
 
     os.chdir(folder)
     sys.path[:] = path

@@ -81,7 +81,7 @@ _FOR_ALL: Final[Changes] = {
 def check_guest_training(cases: Sequence[Case], checkout: Path, folder: Path) -> bool:
     """Train and print each selected case. Return whether all agree with stock Megatron."""
     # The emulator and the oracle belong to the tests, which are untyped.
-    runs = import_module("tests.gpu.megatron_loop.suite_runs")
+    runs = import_module("tests.megatron.support.suite_runs")
 
     def compare(*job: object) -> Result:
         agrees, figures = runs.difference_with_a_guest(*job)

@@ -84,7 +84,7 @@ def check_training(cases: Sequence[Case], checkout: Path, folder: Path, most_ran
 
 
 def _with_a_kill(*job: object) -> Result:
-    is_same, details = import_module("tests.gpu.megatron_loop.suite_runs").with_a_kill(*job)
+    is_same, details = import_module("tests.megatron.support.suite_runs").with_a_kill(*job)
     return Result(SAME if is_same else DIFFERENT, details)
 
 
@@ -123,7 +123,7 @@ class CaseRunner:
 
     def _run(self, case: Case, folder: Path) -> Result:
         # The emulator and the oracle belong to the tests, which are untyped.
-        runs = import_module("tests.gpu.megatron_loop.suite_runs")
+        runs = import_module("tests.megatron.support.suite_runs")
         arguments = [word.replace(shrinking.CORPUS, self._corpus) for word in case.arguments]
         arguments += ["--data-cache-path", "indexes"]
         job = self._code, case.script, arguments, case.ranks, case.environment

@@ -6,8 +6,8 @@ import tempfile
 import traceback
 from pathlib import Path
 
-from tests.e2e.jobs.forked import server
 from tests.emulator.environment import emulated_gpus
+from tests.support.forked import server
 
 LIMIT_SECONDS = 300
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.e2e.jobs.launcher import wait_until_gone
 from tests.e2e.torchrun.jobs import SECONDS, until
 from tests.mounts.storage import SharedStorage, require_mounts
+from tests.support.launcher import wait_until_gone
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from contextlib import chdir
 
 import pytest
 
-from tests.e2e.jobs.forked import run_everstep
+from tests.support.forked import run_everstep
 
 HALF_PRECISION_JOBS = {"experts", "overflows"}
 

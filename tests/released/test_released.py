@@ -6,7 +6,7 @@ it offered (see `surface.py`); `runs` has jobs that it ran, of which one lost a 
 to the store, which a version that is rolled out beside it reads. A job is either a job file,
 `JOB.yaml`, or a script that calls `everstep.train`, `JOB.py`. `JOB.on_step.json` holds the last
 argument of that script's `on_step`. The folder `megatron` is for `test_released_megatron_lm.py`,
-and `megatron_loop` for `tests/gpu/megatron_loop/test_released_runs.py`.
+and `megatron_loop` for `tests/megatron/state/test_released_runs.py`.
 """
 
 from __future__ import annotations

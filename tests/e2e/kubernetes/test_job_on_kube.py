@@ -20,11 +20,11 @@ from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.run_files.run_reader import RunReader
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from tests.e2e.jobs.launcher import EVERSTEP, FOUR_WORKERS, ONE_PIECE, Run, run_job, wait_for
-from tests.e2e.jobs.paced import PACED
 from tests.e2e.kubernetes.cluster import Cluster
 from tests.e2e.kubernetes.kubelet import Kubelet
 from tests.integration.helm.charts import CHART, Values, merged
+from tests.own_loop.jobs.paced import PACED
+from tests.support.launcher import EVERSTEP, FOUR_WORKERS, ONE_PIECE, Run, run_job, wait_for
 
 pytestmark = pytest.mark.chaos
 

@@ -12,7 +12,6 @@ from importlib.util import find_spec
 import pytest
 
 from tests.add_ons import how_to_install
-from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.marathon.course import SEED, Course, draw_schedule
 from tests.e2e.marathon.job import Job, node_variables
 from tests.e2e.marathon.old_run import OldRun
@@ -27,6 +26,7 @@ from tests.e2e.marathon.stock import prepare
 from tests.e2e.slurm.conftest import slurm
 from tests.harm.oracle import SECRETS, no_harm
 from tests.mounts.storage import SharedStorage
+from tests.support.launcher import EVERSTEP
 
 __all__ = ["slurm"]
 

@@ -24,10 +24,10 @@ from deploy.queries import Jobs
 from deploy.rules import recording_rules
 from everstep.elastic.run_files.lines import read_lines, read_summary
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from tests.e2e.jobs.launcher import EVERSTEP, FOUR_WORKERS, Launch, launch, pause
-from tests.e2e.jobs.paced import PACED
 from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import HERE, free_ports, monitoring
+from tests.own_loop.jobs.paced import PACED
+from tests.support.launcher import EVERSTEP, FOUR_WORKERS, Launch, launch, pause
 
 FAULTS = [
     {"at_step": 40, "kind": "sigkill", "target": {"replica": 1, "slot": 1}, "heal_at_step": 70},

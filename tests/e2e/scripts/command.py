@@ -2,8 +2,8 @@
 
 import json
 
-from tests.e2e.jobs.forked import run_everstep
-from tests.e2e.jobs.launcher import Run
+from tests.support.forked import run_everstep
+from tests.support.launcher import Run
 
 
 def run_script(folder, *line, faults=(), patches=(), digests=True):

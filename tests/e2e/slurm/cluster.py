@@ -12,9 +12,9 @@ from datetime import datetime
 import psutil
 
 from everstep.elastic.faults.network import Loopback
-from tests.e2e.jobs.launcher import TOKEN, carriers
 from tests.e2e.torchrun.jobs import until
 from tests.integration.store.servers import free_ports
+from tests.support.launcher import TOKEN, carriers
 
 SETTINGS = """
 ClusterName=test

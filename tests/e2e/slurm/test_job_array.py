@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, SETTINGS, has_gpus
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.oracle import connections, words
+from tests.support.launcher import EVERSTEP
 
 __all__ = ["_gpus", "has_gpus"]
 

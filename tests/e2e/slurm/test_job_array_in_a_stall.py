@@ -6,7 +6,6 @@ import time
 import pytest
 
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS
-from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_job_array import array_script_of_the_manual
 from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, has_gpus
 from tests.e2e.torchrun.jobs import Job, until
@@ -17,6 +16,7 @@ from tests.harm.oracle import SECRETS, no_harm
 from tests.mounts.jobs import read_ticks
 from tests.mounts.record import describe
 from tests.mounts.storage import HERE, SharedStorage
+from tests.support.launcher import EVERSTEP
 
 __all__ = ["_gpus", "has_gpus"]
 

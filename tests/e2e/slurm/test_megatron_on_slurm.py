@@ -11,7 +11,6 @@ import pytest
 
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.trainer.emulator import reports
-from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_slurm import check_failed_for_good, ends, start_again, with_hold
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator import ROOT
@@ -20,6 +19,7 @@ from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import connections, run_stock, words
 from tests.gpu.stock_megatron.results import reports_beyond, saved_tensors
+from tests.support.launcher import EVERSTEP
 
 __all__ = ["_gpus"]
 

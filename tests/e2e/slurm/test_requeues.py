@@ -9,7 +9,6 @@ import pytest
 
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.store.job_clock import HostClocks
-from tests.e2e.jobs.launcher import EVERSTEP
 from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, has_gpus, script_of_the_manual
 from tests.e2e.slurm.test_next_allocation import chained
 from tests.e2e.slurm.test_slurm import CHECK, ends
@@ -17,6 +16,7 @@ from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.oracle import connections, words
+from tests.support.launcher import EVERSTEP
 
 __all__ = ["_gpus", "has_gpus"]
 

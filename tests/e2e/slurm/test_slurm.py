@@ -17,9 +17,9 @@ from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.health.events import DeviceId
-from tests.e2e.jobs.launcher import EVERSTEP
-from tests.e2e.jobs.paced import PACED
 from tests.e2e.torchrun.jobs import Job, until
+from tests.own_loop.jobs.paced import PACED
+from tests.support.launcher import EVERSTEP
 
 
 def with_hold(script):

@@ -10,8 +10,8 @@ import yaml
 from everstep.elastic.run_files.lines import read_lines
 from everstep.trainer.config.file import load
 from everstep.trainer.model.own_loop.metadata import model_metadata
-from tests.e2e.jobs.checks import check_comparison
-from tests.e2e.jobs.launcher import ONE_PIECE, SMALL_JOB, run_job
+from tests.own_loop.jobs.checks import check_comparison
+from tests.support.launcher import ONE_PIECE, SMALL_JOB, run_job
 
 SECONDS = 240.0
 """For anything to happen; spent only by a test that fails."""

@@ -7,10 +7,10 @@ from contextlib import ExitStack
 import pytest
 
 from everstep.elastic.faults.network import NetworkRefused, check_network
-from tests.e2e.jobs.launcher import launch
-from tests.e2e.jobs.paced import PACED
 from tests.e2e.torchrun.jobs import SECONDS, Job
 from tests.integration.store.servers import etcd_members
+from tests.own_loop.jobs.paced import PACED
+from tests.support.launcher import launch
 
 pytestmark = pytest.mark.chaos
 

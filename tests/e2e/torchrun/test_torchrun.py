@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.jobs.launcher import launch
-from tests.e2e.jobs.paced import PACED
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.integration.store.servers import etcd_members, free_ports
+from tests.own_loop.jobs.paced import PACED
+from tests.support.launcher import launch
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
 

@@ -1,4 +1,4 @@
-"""Jobs whose model Megatron Bridge builds. tests/gpu/megatron_loop has those that run Bridge."""
+"""Jobs whose model Megatron Bridge builds. tests/megatron has those that run Bridge."""
 
 import json
 

@@ -26,13 +26,13 @@ from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace, Saved
 from everstep.trainer.weights.torch_dist import Megatron, why_not_megatron, write_torch_dist
 from tests.add_ons import add_on, how_to_install
-from tests.e2e.jobs.forked import run_everstep
 from tests.e2e.weights.small_models import (
     FAMILIES,
     OF_JOB_FILES,
     WITHOUT_TRANSFORMERS_4,
     small_config,
 )
+from tests.support.forked import run_everstep
 
 transformers = pytest.importorskip("transformers")
 

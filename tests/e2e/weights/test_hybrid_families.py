@@ -15,9 +15,9 @@ from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace
-from tests.e2e.jobs.checks import check_like_calm
-from tests.e2e.jobs.launcher import ONE_PIECE, run_job
 from tests.e2e.weights.small_models import small_config
+from tests.own_loop.jobs.checks import check_like_calm
+from tests.support.launcher import ONE_PIECE, run_job
 
 pytestmark = pytest.mark.chaos
 

@@ -20,7 +20,7 @@ from everstep.trainer.weights import commands
 from everstep.trainer.weights.own_loop.initial import check_tokenizer, open_initial
 from everstep.trainer.weights.sample import whole_model
 from tests import chat
-from tests.e2e.jobs.forked import run_everstep
+from tests.support.forked import run_everstep
 
 transformers = pytest.importorskip("transformers")
 

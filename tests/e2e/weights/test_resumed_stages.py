@@ -12,8 +12,8 @@ from everstep.trainer.config.file import load
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.weights import commands
 from everstep.trainer.weights.own_loop.initial import open_initial
-from tests.e2e.jobs.forked import run_everstep
 from tests.released.checks import everstep, steps_of
+from tests.support.forked import run_everstep
 
 pytestmark = pytest.mark.chaos
 

@@ -20,24 +20,25 @@ from everstep.elastic.snapshots.pace import Pace
 from everstep.trainer.emulator import hardware
 from everstep.trainer.emulator.environment import MOST_GPUS
 from tests.add_ons import add_on
-from tests.e2e.jobs.forked import Command
 from tests.e2e.monitoring.servers import free_ports
 from tests.emulator.environment import variables
 from tests.gpu.conformance.observations import journal_of, observe, output_of
 from tests.gpu.conformance.scenario import FLAGS
-from tests.gpu.megatron_loop.documents import write_datasets
-from tests.gpu.megatron_loop.jobs import SETTINGS
 from tests.gpu.stock_megatron import bridge
 from tests.gpu.stock_megatron.jobs import SMALL
 from tests.gpu.stock_megatron.oracle import LIMIT_SECONDS, server, words
 from tests.harm.flags import Flags
 from tests.harm.oracle import SECRETS, no_harm
+from tests.megatron.support import PROGRAMS
+from tests.megatron.support.documents import write_datasets
+from tests.megatron.support.jobs import SETTINGS
+from tests.support.forked import Command
 
 HERE = Path(__file__).parent
 SOURCES = (
     *HERE.glob("user/*.py"),
     HERE.parent / "stock_megatron/pretrain_plain.py",
-    HERE.parent / "megatron_loop/recipe_of_bridge.py",
+    PROGRAMS / "recipe_of_bridge.py",
 )
 MODEL = """--num-layers 1 --micro-batch-size 1 --global-batch-size 2 --lr-decay-iters 20
 --tokenizer-type NullTokenizer --data-args-path blend.txt --data-cache-path cache --split 6,2,2"""

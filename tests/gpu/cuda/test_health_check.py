@@ -13,10 +13,10 @@ import pytest
 from everstep.elastic.store.etcd_members import reserved_port
 from everstep.trainer.burn_in import command
 from everstep.trainer.emulator import hardware
-from tests.e2e.jobs.launcher import launch
 from tests.e2e.torchrun.jobs import until
 from tests.emulator.environment import emulated_gpus
 from tests.emulator.forking import call
+from tests.support.launcher import launch
 
 NVIDIA_SMI = """#!/bin/sh
 case "$1 $2" in

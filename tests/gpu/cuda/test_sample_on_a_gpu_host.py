@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.jobs.forked import run_everstep
 from tests.emulator.environment import emulated_gpus
+from tests.support.forked import run_everstep
 
 pytestmark = pytest.mark.chaos
 

@@ -19,7 +19,6 @@ from unittest.mock import patch
 import pytest
 import yaml
 
-from tests.e2e.jobs import forked
 from tests.gpu.conformance import launchers
 from tests.gpu.conformance.catalog import NO_DROPOUT
 from tests.gpu.conformance.comparison import saved_iteration
@@ -28,6 +27,7 @@ from tests.gpu.conformance.scenario import Start, scenario
 from tests.gpu.next_megatron import changes
 from tests.gpu.next_megatron.own_hooks import BrokenHook, take_inventory
 from tests.gpu.stock_megatron.oracle import StockFailed
+from tests.support import forked
 
 pytestmark = pytest.mark.chaos
 

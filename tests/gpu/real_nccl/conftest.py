@@ -3,11 +3,7 @@ import torch
 
 from tests.gpu.stock_megatron.conftest import stock
 
-pytest.register_assert_rewrite(
-    "tests.gpu.megatron_loop.guests",
-    "tests.gpu.megatron_loop.jobs",
-    "tests.gpu.real_nccl.bare_ranks",
-)
+pytest.register_assert_rewrite("tests.megatron.support", "tests.gpu.real_nccl.bare_ranks")
 
 __all__ = ["stock"]
 

@@ -4,12 +4,12 @@ from functools import partial
 
 import pytest
 
-from tests.gpu.megatron_loop import guests
-from tests.gpu.megatron_loop.jobs import check_same_bits, kill, run_job
-from tests.gpu.megatron_loop.test_fewer_replicas import SCRIPT
-from tests.gpu.megatron_loop.test_same_bits_as_stock import LAYOUTS
 from tests.gpu.real_nccl.adversary import Adversary, report_progress, steps_for
 from tests.gpu.stock_megatron.jobs import SMALL
+from tests.megatron.recoveries.test_same_bits_as_stock import LAYOUTS
+from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
+from tests.megatron.support import guests
+from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
 FAILURES, GPUS = 10, 4
 STEPS = steps_for(FAILURES)

@@ -12,10 +12,10 @@ import torch.distributed as dist
 from everstep.ntp.uneven.comm import nccl
 from everstep.ntp.uneven.comm.communicator import GroupSettings
 from everstep.trainer.selftest.gpu_check import launchers
-from tests.e2e.jobs.launcher import shape
 from tests.emulator.environment import emulated_gpus
 from tests.emulator.forking import call
-from tests.gpu.cuda.jobs import STEPS, kill, run_on_gpus
+from tests.own_loop.cuda.jobs import STEPS, kill, run_on_gpus
+from tests.support.launcher import shape
 
 
 def run_module(folder, *words):

@@ -12,9 +12,9 @@ import torch.distributed as dist
 from everstep.trainer.emulator.environment import EmulatorReported
 from everstep.trainer.megatron_loop.communicators.keeper import settle
 from everstep.trainer.megatron_loop.communicators.streams import Streams
-from tests.gpu.megatron_loop.jobs import check_in_place, kill, run_job
 from tests.gpu.real_nccl.bare_ranks import GROUPS, play, together
 from tests.gpu.real_nccl.test_jobs import FLAGS
+from tests.megatron.support.jobs import check_in_place, kill, run_job
 
 RECOVERIES = 40
 

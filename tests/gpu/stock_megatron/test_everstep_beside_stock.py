@@ -5,10 +5,10 @@ import pytest
 from everstep.trainer.config.file import load
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.selftest.commands import DEMO_CONFIG
-from tests.e2e.jobs.launcher import ONE_PIECE
 from tests.e2e.scripts.command import run_script
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.gpu.stock_megatron.oracle import FOCAL
+from tests.support.launcher import ONE_PIECE
 
 # Dropout masks depend on the layout, and without the last flag so does the weight of a token.
 FLAGS = f"""{SMALL} --weight-decay 0.1 --clip-grad 0.5 --lr-decay-style cosine

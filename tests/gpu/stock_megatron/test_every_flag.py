@@ -16,7 +16,6 @@ from everstep.trainer.model.own_loop.request import Request
 from everstep.trainer.script.own_loop.arguments import NONE, REFUSED, fate_of
 from tests.e2e.scripts.command import kill, run_script
 from tests.emulator.environment import emulated_gpus
-from tests.gpu.cuda.jobs import ON_GPUS
 from tests.gpu.stock_megatron.cases import (
     BASE,
     CASES,
@@ -29,6 +28,7 @@ from tests.gpu.stock_megatron.cases import (
 )
 from tests.gpu.stock_megatron.oracle import ROOT, run_stock
 from tests.gpu.stock_megatron.results import NO_TRACES
+from tests.own_loop.cuda.jobs import ON_GPUS
 
 SCRIPT = ROOT / "tests/gpu/stock_megatron/pretrain_plain.py"
 

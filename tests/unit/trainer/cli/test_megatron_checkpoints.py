@@ -1,5 +1,5 @@
 """``everstep checkpoint`` on Megatron's other formats, unfinished saves and snapshots, and the
-models that are not exported. tests/gpu/megatron_loop has checkpoints that Megatron itself wrote."""
+models that are not exported. tests/megatron has checkpoints that Megatron itself wrote."""
 
 from __future__ import annotations
 

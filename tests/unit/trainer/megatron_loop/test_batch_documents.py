@@ -10,7 +10,7 @@ from megatron.core.datasets.gpt_dataset import GPTDataset, GPTDatasetConfig
 
 from everstep.trainer.data.batch_log import Position, write_position
 from everstep.trainer.megatron_loop.adapter.batches.recorder import describe
-from tests.gpu.megatron_loop.documents import show_batch, shown_samples, write_datasets
+from tests.megatron.support.documents import show_batch, shown_samples, write_datasets
 
 IN_ORDER = type("MegatronPretrainingSampler", (), {"__module__": "megatron.training"})()
 

@@ -1,6 +1,6 @@
 """Mixtures of experts: the layer of one slot against a loop over tokens, its tensors, its plans.
 
-Uneven shards of whole models are compared over real processes in tests/integration/gloo.
+Uneven shards of whole models are compared over real processes in tests/own_loop/gloo.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The unsharded vocabulary layers, compared with torch.
 
-Uneven shards of whole models are compared over real processes in tests/integration/gloo.
+Uneven shards of whole models are compared over real processes in tests/own_loop/gloo.
 """
 
 import pytest

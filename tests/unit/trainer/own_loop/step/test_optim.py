@@ -1,6 +1,6 @@
 """The update equals that of torch.optim.AdamW, and does not depend on an element's offset.
 
-tests/gpu/cuda/test_optimizer_on_gpus.py repeats both with the fused kernels.
+tests/own_loop/cuda/test_optimizer_on_gpus.py repeats both with the fused kernels.
 """
 
 import gc

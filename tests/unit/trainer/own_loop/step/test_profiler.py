@@ -8,7 +8,7 @@ import torch
 
 from everstep.elastic.protocol.profiles import ProfileRequested
 from everstep.trainer.process.profiler import Profiler
-from tests.e2e.jobs.traces import operators_by_step
+from tests.support.traces import operators_by_step
 
 
 class Rank:

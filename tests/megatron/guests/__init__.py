@@ -1,0 +1,1 @@
+"""Replicas that continue at reduced TP, or with fewer pipeline stages."""

@@ -1,0 +1,46 @@
+"""By default, a GPU must pass the burn-in before it trains."""
+
+from pathlib import Path
+
+from tests.megatron.support.jobs import TINY, check_same_bits, run_job
+
+WRONG_MATMULS = {
+    "at_step": 0,
+    "kind": "bitflip",
+    "target": {"replica": 1, "slot": 0},
+    "args": {"state": "product"},
+}
+
+
+def record_burn_ins():
+    """A patch: the burn-in writes to the file `findings`."""
+    from everstep.trainer.burn_in import admission
+
+    check_device = admission.check_device
+
+    def recording(device, *more):
+        for finding in check_device(device, *more):
+            with Path("findings").open("a") as file:
+                file.write(f"{device} {finding.check}: {finding.outcome.name}\n")
+            yield finding
+
+    admission.check_device = recording
+
+
+def test_gpus_that_pass_the_burn_in_train_and_one_that_fails_is_kept_out(stock, tmp_path):
+    faults, patches = [WRONG_MATMULS], [record_burn_ins]
+    job = run_job(tmp_path, *TINY, gpus=3, spares=1, faults=faults, patches=patches)
+    check_same_bits(job, stock(*TINY, ranks=2))
+    assert sorted((tmp_path / "findings").read_text().splitlines()) == [
+        "cuda:0 memory: HEALTHY",
+        "cuda:0 products in bfloat16: HEALTHY",
+        "cuda:1 products in bfloat16: WRONG",
+        "cuda:2 memory: HEALTHY",
+        "cuda:2 products in bfloat16: HEALTHY",
+    ]
+    (failure,) = job.run.summary["failures"]
+    assert (failure["kind"], failure["device"]) == ("sdc", "node0/1")
+    (entry,) = job.entries("failure")
+    assert "a matmul of 64x64 and 64x64 in bfloat16 gave" in entry["evidence"]
+    (plan,) = job.entries("plan")
+    assert sorted(plan["slots"].values()) == ["node0/0#1", "node0/2#1"]

@@ -1,0 +1,87 @@
+"""One step late, the ranks still know what each replica has computed."""
+
+import json
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+
+import pytest
+
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.megatron.recoveries import test_cuda_graphs as graphs
+from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
+from tests.megatron.support.bridge_jobs import run_recipe
+from tests.megatron.support.jobs import TINY, run_job
+
+pytestmark = pytest.mark.chaos
+
+NO_CHECK = "--no-check-for-nan-in-loss-and-grad"
+
+
+def ask_after_each_step(measured_from):
+    """A patch: rank 0 writes the replicas' results of the previous step to a file."""
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+
+    def step_logged(steps, step, logged, plain=Steps.step_logged):
+        plain(steps, step, logged)
+        if step + 1 == measured_from:
+            steps._reruns.evidence.measure_for(1e6)
+        replicas = steps._reruns.evidence.of(step - 1)
+        if steps._assignment.rank == 0:
+            results = [it.loss for it in replicas], [it.grad_norm for it in replicas]
+            Path(f"results-{step - 1}").write_text(json.dumps(results))
+
+    Steps.step_logged = step_logged
+
+
+def check_results(job, replicas, *, norms_from):
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert not job.entries("failure"), job.run.output
+    for line in job.run.steps[:-1]:
+        losses, norms = json.loads((job.folder / f"results-{line['step']}").read_text())
+        assert len({*losses}) == replicas
+        # Megatron weighs the replicas by their unmasked tokens.
+        assert min(losses) - 1e-5 < line["loss"] < max(losses) + 1e-5
+        if line["step"] < norms_from:
+            assert not any(norms)
+        elif replicas == 1:
+            assert norms == pytest.approx([line["grad_norm"]], rel=1e-4)
+        else:
+            assert len({*norms}) == replicas and fmean(norms) > line["grad_norm"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "gpus", "norms_from"),
+    [
+        pytest.param("--rerun-mode disabled", 1, 0, id="Megatron's norms"),
+        pytest.param(NO_CHECK, 2, 3, id="no check"),
+    ],
+)
+def test_the_results_add_up_to_what_megatron_logs(tmp_path, flags, gpus, norms_from):
+    any_version = {"script": SCRIPT, "transformer_engine": True}
+    patches = [partial(ask_after_each_step, 3)]
+    job = run_job(tmp_path, SMALL, TUNED, flags, gpus=gpus, patches=patches, **any_version)
+    check_results(job, gpus, norms_from=norms_from)
+
+
+def test_replicas_that_share_experts_count_as_one(tmp_path):
+    experts = "--num-experts 2 --expert-model-parallel-size 2 --disable-bias-linear"
+    patches = [partial(ask_after_each_step, 1)]
+    job = run_job(tmp_path, *TINY, NO_CHECK, experts, "--train-iters 3", patches=patches)
+
+    (loss,), (norm,) = json.loads((tmp_path / "results-1").read_text())
+    assert loss == pytest.approx(job.run.steps[1]["loss"], rel=1e-5)
+    assert norm > job.run.steps[1]["grad_norm"]
+
+
+def test_a_full_iteration_graph_overwrites_no_measured_result(tmp_path):
+    flags = graphs.SHORT, "--num-layers 1 --global-batch-size 2 --cuda-graph-impl full_iteration"
+    patches = [partial(ask_after_each_step, 1)]
+    job = run_job(tmp_path, *flags, gpus=1, patches=patches, transformer_engine=True)
+    check_results(job, 1, norms_from=1)
+
+
+def test_a_recipe_of_bridge_has_the_results_without_its_checks(tmp_path):
+    unchecked = "ddp.check_for_nan_in_grad=False rerun_state_machine.check_for_nan_in_loss=False"
+    job = run_recipe(tmp_path, unchecked, gpus=1, patches=[partial(ask_after_each_step, 3)])
+    check_results(job, 1, norms_from=3)

@@ -1,0 +1,85 @@
+"""Where Megatron's rerun state machine would end the job, the step is repeated from memory."""
+
+import pytest
+
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+from tests.megatron.support.jobs import check_same_bits, kill, run_job
+
+FLAGS = SMALL, TUNED, LOCAL_LAYERS
+SAVES = "--save saved --save-interval 100"
+
+
+def wrong(step, replica=0, **args):
+    return kill(step, "forward", replica, kind="nan_loss", args=args)
+
+
+def anomalies(job):
+    fields = "step", "diagnosis", "action", "device"
+    return [tuple(each[name] for name in fields) for each in job.entries("anomaly")]
+
+
+def saved_iteration(job):
+    return int((job.folder / "saved/latest_checkpointed_iteration.txt").read_text())
+
+
+@pytest.mark.chaos
+def test_a_transient_error_is_redone_and_a_wrong_gpu_is_fenced(stock, tmp_path):
+    faults = [wrong(2), wrong(4, replica=1, persistent=True)]
+    job = run_job(tmp_path, *FLAGS, gpus=3, spares=1, faults=faults)
+
+    assert anomalies(job) == [
+        (2, "transient", "redo", "node0/0"),
+        (4, "undecided", "redo", "node0/1"),
+        (4, "persistent", "fence", "node0/1"),
+    ]
+    assert [(each["device"], each["kind"]) for each in job.entries("failure")] == [
+        ("node0/1", "sdc")
+    ]
+    assert not job.entries("checkpoint")
+    check_same_bits(job, stock(*FLAGS, ranks=2))
+
+
+@pytest.mark.chaos
+def test_without_other_gpus_the_job_saves_and_asks_for_them(tmp_path):
+    flags = *FLAGS, SAVES, "--tensor-model-parallel-size 2"
+    job = run_job(tmp_path, *flags, faults=[wrong(3, persistent=True)])
+
+    assert [each[:3] for each in anomalies(job)] == [
+        (3, "undecided", "redo"),
+        (3, "undecided", "halt"),
+    ]
+    assert job.run.summary["outcome"] == "resume_to_disambiguate", job.run.output
+    assert saved_iteration(job) == 3
+    assert not job.entries("failure")
+
+
+def spoil_the_data():
+    """A patch: whoever has rank 1 computes NaN in step 3."""
+    from everstep.trainer.megatron_loop.watch.faults import RankFaults
+
+    RankFaults.is_idle = False
+    RankFaults.output_factor = lambda self, step: float(
+        "nan" if (self._assignment.rank, step) == (1, 3) else 1
+    )
+
+
+@pytest.mark.chaos
+def test_an_error_that_other_gpus_repeat_ends_the_job_and_blames_none(tmp_path):
+    job = run_job(tmp_path, *FLAGS, SAVES, gpus=3, spares=1, patches=[spoil_the_data])
+
+    assert anomalies(job) == [(3, "undecided", "redo", "node0/1"), (3, "correct", "halt", None)]
+    assert job.run.summary["outcome"] == "failed_on_result_validation", job.run.output
+    assert saved_iteration(job) == 3
+    assert not job.entries("failure")
+
+
+@pytest.mark.chaos
+def test_different_weights_roll_back_to_a_checkpoint_from_before_the_last_check(stock, tmp_path):
+    flags = SMALL, LOCAL_LAYERS, "--train-iters 9 --check-weight-hash-across-dp-replicas-interval 4"
+    flip = {"at_step": 5, "kind": "bitflip", "target": {"replica": 1, "slot": 0}}
+    job = run_job(tmp_path, *flags, "--save saved --save-interval 3", faults=[flip])
+
+    assert anomalies(job) == [(7, "undecided", "rollback", None)]
+    plan = job.entries("plan")[-1]
+    assert (plan["state_source"], plan["resume_step"]) == ("checkpoint", 3)
+    check_same_bits(job, stock(*flags, ranks=2))

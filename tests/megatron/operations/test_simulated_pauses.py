@@ -1,0 +1,141 @@
+"""The pauses of `everstep simulate` are within 20 % of what the emulator charges a real job.
+
+Nothing waits or is timed. The emulator lists each CUDA context, communicator and first step at its
+published price, and a pause is the longest chain of these that the ranks wait for.
+"""
+
+from functools import partial
+from itertools import pairwise
+
+import pytest
+
+from everstep.elastic.simulation.engine import simulate
+from everstep.elastic.simulation.failures import DAY, HOUR, Failure
+from everstep.elastic.simulation.scenario import Policy
+from everstep.trainer.config.file import load
+from everstep.trainer.emulator import start_costs
+from everstep.trainer.operations.simulation_scenario import scenario_of
+from tests.megatron.recoveries.test_warm_spares import chaos, treat_job_as_long, wait_for_warm_up
+from tests.megatron.shrinking.test_fewer_replicas import EXPERTS
+from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.guests import FLAGS, SETTINGS, degrees
+from tests.megatron.support.jobs import kill, run_job
+
+JOB = f"{FLAGS} --num-layers 1 --eval-iters 0 --global-batch-size 4 --use-distributed-optimizer"
+TP2 = "--tensor-model-parallel-size 2"
+PP2 = "--pipeline-model-parallel-size 2 --num-layers 2 --untie-embeddings-and-output-weights"
+SCRIPT, RESTART = "megatron.warm_up=script", "megatron.recovery=restart"
+UNCHARGED = dict.fromkeys(("step", "detect", "hang", "stuck_rank", "script_rerun", "fallback"), 0)
+"""The simulator adds these to a pause, but the emulator has no price for them."""
+
+
+def keep_ledger():
+    """A patch: the emulator's ledger also shows when the job begins a step of some plan."""
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+
+    begin = Steps.step_begins
+
+    def beginning(steps, number):
+        if steps._assignment.rank == 0:
+            start_costs.record(f"plan-{steps._assignment.plan.generation}")
+        begin(steps, number)
+
+    Steps.step_begins = beginning
+    start_costs.install()
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.setenv(start_costs.LEDGER, str(tmp_path / "ledger"))
+
+    def running(*flags, patches=(), **options):
+        patches = keep_ledger, *patches
+        job = run_job(tmp_path, JOB, *flags, patches=patches, transformer_engine=True, **options)
+        assert job.run.summary["outcome"] == "completed", job.run.output
+        return job
+
+    return running
+
+
+def charged(job):
+    """The seconds of each pause, from a plan's last step until the next plan's second one."""
+    lines = [line.split() for line in (job.folder / "ledger").read_text().splitlines()]
+    steps = [
+        [index for index, line in enumerate(lines) if line[1] == f"plan-{plan['generation']}"]
+        for plan in job.entries("plan")
+    ]
+    return [longest_chain(lines[old[-1] : new[1]]) for old, new in pairwise(steps)]
+
+
+def longest_chain(lines):
+    clocks = {gpu: 0.0 for gpu, _, _ in lines}
+    for name, seconds in dict.fromkeys((name, seconds) for _, name, seconds in lines):
+        members = [gpu for gpu, other, _ in lines if other == name]
+        clocks |= dict.fromkeys(members, max(map(clocks.get, members)) + float(seconds))
+    return max(clocks.values())
+
+
+def simulated(job, *failures):
+    """The seconds by cause that the simulator gives the job's own file for these failures."""
+    config = load(job.run.directory / "config.yaml")
+    scenario = scenario_of(config, costs=UNCHARGED, days=1, live_repairs=True)
+    return simulate(scenario, failures, [Policy.MEGATRON])[Policy.MEGATRON].seconds
+
+
+def check_pauses(job, *pauses):
+    assert [*pauses] == pytest.approx(charged(job), rel=0.2), job.entries("ranks_kept")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [pytest.param([], id="defaults"), chaos("warm", [SCRIPT]), chaos("restart", [RESTART])],
+)
+def test_killed_rank_then_guest_then_rejoin(run, settings):
+    job = run(
+        f"{TP2} --train-iters 14",
+        gpus=4,
+        settings=[*SETTINGS, *settings],
+        faults=[kill(2, "backward", 1, 1, heal_at_step=0), kill(4, "backward", 1, heal_at_step=6)],
+        patches=[treat_job_as_long, partial(wait_for_growth, 9)],
+    )
+    assert degrees(job) == [[2, 2], [2, 2], [2, 1], [2, 2]]
+    killed, lost = simulated(job, Failure(1, 3, 1, 0)), simulated(job, Failure(1, 2, 1, HOUR))
+    check_pauses(job, killed["recovery"], lost["recovery"], lost["rejoin"])
+
+
+@pytest.mark.parametrize(
+    ("flags", "ranks", "settings"),
+    [
+        chaos("cold", TP2, 4, []),
+        chaos("pipeline", f"{TP2} {PP2}", 8, [SCRIPT]),
+        chaos("experts", f"{EXPERTS} --expert-model-parallel-size 2", 4, [SCRIPT]),
+    ],
+)
+def test_swap_for_a_spare(run, flags, ranks, settings):
+    options = {"faults": [kill(4, "backward")], "patches": [wait_for_warm_up], "settings": settings}
+    job = run(flags, "--train-iters 6", gpus=ranks + 1, spares=1, **options)
+    check_pauses(job, simulated(job, Failure(1, 0, 1, DAY))["recovery"])
+
+
+@pytest.mark.chaos
+def test_dropped_replica_leaves_a_warm_gpu_for_the_next_failure(run):
+    job = run(
+        f"{TP2} --train-iters 9 --global-batch-size 6",
+        gpus=6,
+        settings=["megatron.damaged_replicas=drop"],
+        faults=[kill(2, "backward", 2), kill(7, "backward", 0)],
+    )
+    assert degrees(job) == [[2, 2, 2], [2, 2], [2, 2]]
+    failures = Failure(1, 4, 1, DAY), Failure(HOUR, 0, 1, DAY)
+    first, both = (simulated(job, *failures[:count])["recovery"] for count in (1, 2))
+    check_pauses(job, first, both - first)
+
+
+@pytest.mark.chaos
+def test_guest_with_fewer_stages_compiles_nothing(run):
+    faults = [kill(2, "backward", 2)]
+    job = run(
+        f"{PP2} --train-iters 5 --global-batch-size 6", gpus=6, settings=SETTINGS, faults=faults
+    )
+    assert job.entries("ranks_kept")[-1]["ranks"] == 5
+    check_pauses(job, simulated(job, Failure(1, 4, 1, DAY))["recovery"])

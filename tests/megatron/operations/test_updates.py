@@ -1,0 +1,214 @@
+"""`everstep update` gives a running job new flags or new code, as a stock run that is saved and
+resumed would get them."""
+
+import re
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from everstep.trainer.cli.main import app
+from everstep.trainer.launch.exit_codes import ExitCode
+from everstep.trainer.script import user_files
+from tests import emulator
+from tests.e2e.torchrun.jobs import until
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
+from tests.gpu.stock_megatron.results import bit_differences
+from tests.megatron.support.disturbances import wait_for_updates
+from tests.megatron.support.jobs import check_same_bits, kill, run_job
+
+FLAGS = SMALL, TUNED, "--train-iters 16 --eval-iters 0"
+SAVES = "--save saved --save-interval 100"
+FORWARD = "def forward_step(iterator, model):\n"
+ENGINE = {"transformer_engine": True}
+ANY_RATE = """from megatron.core.optimizer import optimizer
+optimizer.param_group_identifier_keys = ["" if key == "max_lr" else key
+                                         for key in optimizer.param_group_identifier_keys]
+"""
+"""Stock Megatron matches parameter groups by --lr, so it needs this to resume with another one."""
+PATIENT = ["health.progress_floor_seconds=600"]
+
+
+def update(folder, words=""):
+    return CliRunner().invoke(app, ["update", str(folder / "run"), *words.split()])
+
+
+def treat_the_emulator_as_installed():
+    """A patch: the emulator stands in for packages. As new code of the user's, it would give the
+    ranks a new interpreter, which lacks the other patches."""
+    user_files._NEVER_THE_USERS += (f"{Path(emulator.__file__).parent}/",)
+
+
+def run_with(user, folder, *flags, settings=(), patches=(), **options):
+    """Run a job, and call `user` once it trains. Returns the job and what `user` returned."""
+
+    has_ended = threading.Event()
+
+    def act():
+        steps = folder / "run/steps.jsonl"
+        try:
+            until(lambda: has_ended.is_set() or (steps.exists() and steps.stat().st_size))
+            return None if has_ended.is_set() else user()
+        finally:
+            (folder / "go").touch()
+
+    # The job gets this thread, as the fork server ends with the thread that started it.
+    with ThreadPoolExecutor(1) as thread:
+        acting = thread.submit(act)
+        patches = [treat_the_emulator_as_installed, partial(wait_for_updates, 3), *patches]
+        job = run_job(
+            folder, *flags, settings=[*PATIENT, *settings], patches=patches, **ENGINE, **options
+        )
+        has_ended.set()
+    assert acting.result() is not None, job.run.output
+    return job, acting.result()
+
+
+def stock_resumed(folder, iteration, before, after, ranks=2):
+    """The losses of a stock run that is saved after `iteration` and resumed with other flags, and
+    its second part."""
+    saves = f"{SAVES} --exit-interval {iteration}"
+    first = run_stock(folder / "first", *before, saves, ranks=ranks, **ENGINE)
+    loads = f"--load {first.folder}/saved --override-opt-param-scheduler"
+    script = folder / "resuming.py"
+    script.write_text(ANY_RATE * ("--lr " in after) + FOCAL.read_text())
+    rest = run_stock(folder / "rest", *before, after, loads, ranks=ranks, script=script, **ENGINE)
+    return first.losses + rest.losses, rest
+
+
+def losses(job):
+    assert [line["step"] for line in job.run.steps] == [*range(len(job.run.steps))]
+    return [line["loss"] for line in job.run.steps]
+
+
+def test_two_bad_updates_and_a_lower_learning_rate(tmp_path):
+    script, text = tmp_path / "pretrain.py", FOCAL.read_text()
+    script.write_text(text)
+
+    def user():
+        script.write_text(text.replace(FORWARD, "def forward_step(iterator, model)\n"))
+        unreadable = update(tmp_path)
+        script.write_text(text.replace(FORWARD, f"{FORWARD}    {{}}['wrong key']\n"))
+        return unreadable, update(tmp_path), update(tmp_path, "--keep-code -- --lr 0.002")
+
+    # The recovery must keep the update.
+    faults = [kill(14, "backward", heal_at_step=0)]
+    job, (unreadable, raising, lower) = run_with(
+        user, tmp_path, *FLAGS, script=script, faults=faults
+    )
+
+    assert unreadable.exit_code == ExitCode.REFUSED, unreadable.output
+    assert re.search(r"pretrain.py, line \d+: SyntaxError", unreadable.output)
+    assert raising.exit_code == ExitCode.FAILED, raising.output
+    assert "+    {}['wrong key']" in raising.output and "KeyError: 'wrong key'" in raising.output
+    assert lower.exit_code == 0 and "--lr: 0.01 -> 0.002" in lower.output, lower.output
+
+    _, tried, back, applied, recovered = job.entries("plan")
+    assert tried["resume_step"] == back["resume_step"] == job.entries("update_reverted")[0]["step"]
+    assert not any(plan["lost_steps"] for plan in job.entries("plan"))
+    assert len(job.entries("failure")) == 1 and not job.entries("script_error")
+    expected, rest = stock_resumed(tmp_path, applied["resume_step"], FLAGS, "--lr 0.002")
+    assert losses(job) == expected
+    assert not bit_differences(job.ranks, rest, from_step=recovered["resume_step"] + 1)
+
+
+@pytest.mark.chaos
+def test_the_same_command_resumes_with_the_update(tmp_path):
+    new = "--train-iters 20 --iterations-to-skip 12 --global-batch-size 12 --weight-decay 0.02"
+    new += " --lr-decay-style cosine"
+    flags = *FLAGS, "--lr-decay-style constant", SAVES, "--exit-interval 18"
+
+    def user():
+        tries = "--dry-run -- --lr 0.1", "-- --hidden-size 64", "-- --no-such-flag", f"-- {new}"
+        return [update(tmp_path, words) for words in tries]
+
+    first, results = run_with(user, tmp_path, *flags, gpus=1)
+    assert [each.exit_code for each in results] == [0, 2, 2, 0], [r.output for r in results]
+    assert "hidden: 32 -> 64" in results[1].output and "--no-such-flag" in results[2].output
+    assert first.run.summary["outcome"] == "saved", first.run.output
+
+    second = run_job(tmp_path, *flags, gpus=1, **ENGINE)
+    assert "The run keeps update" in second.run.output
+    assert second.run.summary["outcome"] == "completed", second.run.output
+    (applied,) = second.entries("update_applied")
+    expected, rest = stock_resumed(tmp_path, applied["step"], flags[:-2], new, ranks=1)
+    assert [line["loss"] for line in second.run.steps] == expected
+    assert not bit_differences(second.ranks, rest, from_step=19)
+
+
+@pytest.mark.chaos
+def test_a_checkpoint_of_the_old_command_is_loaded_with_the_new_one(tmp_path):
+    user = partial(update, tmp_path, "-- --lr 0.002")
+    settings = ["megatron.snapshots=false"]
+    job, result = run_with(user, tmp_path, *FLAGS, SAVES, settings=settings, gpus=1)
+    assert result.exit_code == 0, result.output
+    (applied,) = job.entries("update_applied")
+    assert losses(job) == stock_resumed(tmp_path, applied["step"], FLAGS, "--lr 0.002", ranks=1)[0]
+
+
+def import_with_megatron(folder, module):
+    """A patch: standby processes import a module of the user's, as they do a checkout."""
+    from everstep.trainer.megatron_loop.adapter import preloading
+
+    preload = preloading.preload
+
+    def importing(seen):
+        preload(seen)
+        sys.path.insert(0, str(folder))
+        import_module(module)
+
+    preloading.preload = importing
+
+
+@pytest.mark.chaos
+def test_a_fix_in_a_module_that_standby_processes_have_imported(tmp_path):
+    text = FOCAL.read_text().replace("get_args().focus *", "__import__('focusing').FOCUS *")
+    (script := tmp_path / "pretrain.py").write_text(f"import focusing\n{text}")
+    (module := tmp_path / "focusing.py").write_text("FOCUS = 0.0\n")
+
+    def user():
+        module.write_text("FOCUS = 2.0\n")
+        result = update(tmp_path)
+        module.write_text("half an edit (")
+        return result
+
+    faults = [kill(12, "backward", heal_at_step=0)]
+    patches = [partial(import_with_megatron, tmp_path, "focusing")]
+    options = {"script": script, "faults": faults, "patches": patches, "gpus": 1}
+    job, result = run_with(user, tmp_path, *FLAGS, **options)
+    assert result.exit_code == 0 and "the code of focusing.py" in result.output, result.output
+    (applied,) = job.entries("update_applied")
+    assert losses(job) == stock_resumed(tmp_path, applied["step"], FLAGS, "--focus 2", ranks=1)[0]
+
+
+@pytest.mark.chaos
+def test_code_that_builds_a_smaller_model_or_crashes_in_its_third_step(stock, tmp_path):
+    script, text = tmp_path / "pretrain.py", FOCAL.read_text()
+    script.write_text(text)
+    build = "    config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))\n"
+    crash = f"""calls = []
+
+{FORWARD}    calls.append(1)
+    if len(calls) > 2 * 4:
+        __import__('os').abort()
+"""
+
+    def user():
+        # The read would refuse this at once, so only the ranks get to see it.
+        is_rank = "__import__('os').environ['TORCHELASTIC_RUN_ID'] != 'read'"
+        shrink = f"    if {is_rank}: config.model.transformer.num_layers = 1\n"
+        script.write_text(text.replace(build, build + shrink))
+        smaller = update(tmp_path)
+        script.write_text(text.replace(FORWARD, crash))
+        return smaller, update(tmp_path, "-- --lr 0.5")
+
+    job, (smaller, crashing) = run_with(user, tmp_path, *FLAGS, script=script, gpus=1)
+    assert (smaller.exit_code, crashing.exit_code) == (ExitCode.FAILED, ExitCode.FAILED)
+    assert "the same model" in smaller.output and "SIGABRT" in crashing.output, crashing.output
+    check_same_bits(job, stock(*FLAGS, **ENGINE))

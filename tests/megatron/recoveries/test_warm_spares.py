@@ -1,0 +1,221 @@
+"""A spare runs the script alone while the job trains, leaves no trace, and can take any rank."""
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.torchrun.jobs import until
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.megatron.operations.test_what_a_job_leaves import LOGGERS, find_optional_packages
+from tests.megatron.recoveries.test_same_bits_as_stock import EXPERTS
+from tests.megatron.shrinking import test_mimo
+from tests.megatron.state import test_fsdp
+from tests.megatron.support import PROGRAMS
+from tests.megatron.support.bridge_jobs import STOCK, run_recipe, write_base
+from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.jobs import check_same_bits, kill, run_job
+
+SCRIPT = PROGRAMS / "pretrain_with_effects.py"
+OPTIONS = {"script": SCRIPT, "transformer_engine": True}
+FLAGS = f"{SMALL} {TUNED} --global-batch-size 4 --position-embedding-type rope"
+STAGES = "--pipeline-model-parallel-size 3 --num-layers 3"
+WITH_SCRIPT = ["megatron.warm_up=script"]
+
+
+def wait_before_step_4(has_happened):
+    """A patch: the ranks wait until `has_happened` is true of the journal's text."""
+    from everstep.trainer.megatron_loop.rank.steps import Steps
+
+    begin = Steps.step_begins
+
+    def beginning(steps, number):
+        if number == 4:
+            journal = steps._assignment.logs.with_name("journal.jsonl")
+            until(lambda: has_happened(journal.read_text()))
+        begin(steps, number)
+
+    Steps.step_begins = beginning
+
+
+def wait_for_warm_up():
+    wait_before_step_4(lambda journal: "spare_warmed" in journal)
+
+
+def losing(ranks, **target):
+    """The options of a job that loses a rank after its spare's warm-up."""
+    faults = [kill(4, "backward", **target)]
+    return {
+        "gpus": ranks + 1,
+        "spares": 1,
+        "faults": faults,
+        "patches": [wait_for_warm_up],
+        "settings": WITH_SCRIPT,
+    }
+
+
+def check_no_trace(job):
+    assert not [*job.folder.glob("leaked*")]
+    logs = (log.read_text() for log in (job.run.directory / "logs").glob("*.log"))
+    assert not any("leaked\n" in text for text in (job.run.output, *logs))
+
+
+def check_warm_spare_joined(job):
+    assert [each["why_not"] for each in job.entries("spare_warmed")] == [None]
+    assert not job.entries("in_place_failed")
+    assert job.entries("ranks_kept")[-1]["warm_spares"] == 1
+    check_no_trace(job)
+
+
+def chaos(name, *values):
+    return pytest.param(*values, id=name, marks=pytest.mark.chaos)
+
+
+@pytest.mark.parametrize(
+    ("flags", "ranks", "target"),
+    [
+        pytest.param(STAGES, 3, {"stage": 1}, id="three kinds of stage"),
+        chaos(
+            "experts and TP",
+            f"{EXPERTS} --expert-model-parallel-size 2 --tensor-model-parallel-size 2 "
+            "--sequence-parallel --num-workers 1",
+            4,
+            {"replica": 1, "slot": 1},
+        ),
+    ],
+)
+def test_a_warm_spare_takes_a_lost_rank(stock, tmp_path, flags, ranks, target):
+    saves = "--save saved --load saved --save-interval 3 --log-progress"
+    job = run_job(tmp_path, FLAGS, flags, saves, **losing(ranks, **target), **OPTIONS)
+    check_warm_spare_joined(job)
+    check_same_bits(job, stock(FLAGS, flags, ranks=ranks, **OPTIONS))
+    assert (tmp_path / "saved/progress.txt").read_text().count("Starting job") == 2
+
+
+@pytest.mark.chaos
+def test_by_default_a_spare_warms_up_without_the_script(stock, tmp_path, monkeypatch):
+    monkeypatch.setenv("WARM_UP_TROUBLE", "crash")
+    job = run_job(tmp_path, FLAGS, **losing(2) | {"settings": []}, **OPTIONS)
+    check_warm_spare_joined(job)
+    assert job.entries("ranks_kept")[-1]["kept_ranks"] == 1
+    check_same_bits(job, stock(FLAGS, ranks=2, **OPTIONS))
+
+
+@pytest.mark.chaos
+def test_a_spare_warms_up_although_nothing_is_preloaded(stock, tmp_path):
+    options = losing(3, stage=2)
+    options["patches"].append(preload_nothing_in_spare)
+    job = run_job(tmp_path, FLAGS, STAGES, **options, **OPTIONS)
+    assert [each["why_not"] for each in job.entries("spare_warmed")] == [None]
+    assert job.entries("ranks_kept")[-1]["warm_spares"] == 1
+    check_no_trace(job)
+    # A new interpreter lacks the recorder of the weights.
+    reference = stock(FLAGS, STAGES, ranks=3, **OPTIONS)
+    assert [line["loss"] for line in job.run.steps] == reference.losses
+
+
+def preload_nothing_in_spare():
+    from everstep.trainer.megatron_loop.worker.standby import Standby
+
+    preload = Standby._preload
+    Standby._preload = lambda standby: standby.spec.member.device.index < 3 and preload(standby)
+
+
+@pytest.mark.chaos
+def test_a_spare_starts_its_loggers_only_as_the_real_last_rank(tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+    options = losing(2, stage=1)
+    options["patches"].append(find_optional_packages)
+    flags = FLAGS, LOGGERS, "--pipeline-model-parallel-size 2"
+    check_warm_spare_joined(run_job(tmp_path, *flags, **options, **OPTIONS))
+    assert len([*tmp_path.glob("curves/*")]) == len([*tmp_path.glob("wandb/offline-run-*")]) == 2
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("has_adapters", [False, True])
+def test_a_warm_spare_joins_a_recipe_of_bridge(stock, tmp_path, has_adapters):
+    given = f"peft=LoRA base={write_base(tmp_path)}" if has_adapters else ""
+    check_warm_spare_joined(job := run_recipe(tmp_path, given, **losing(2, replica=1)))
+    assert job.entries("ranks_kept")[-1]["kept_ranks"] == 1
+    check_same_bits(job, stock(given, ranks=2, **STOCK))
+
+
+@pytest.mark.parametrize(
+    ("flags", "options"),
+    [
+        chaos("FSDP", f"{SMALL} --bf16 {test_fsdp.ALL}", {"transformer_engine": True}),
+        chaos(
+            "MIMO", f"{test_mimo.FLAGS} {TUNED} --modules apart --encoder-dp 1", test_mimo.OPTIONS
+        ),
+    ],
+)
+def test_a_warm_spare_joins_other_kinds_of_job(stock, tmp_path, flags, options):
+    check_warm_spare_joined(job := run_job(tmp_path, flags, **losing(2), **options))
+    check_same_bits(job, stock(flags, ranks=2, **options))
+
+
+@pytest.mark.chaos
+def test_a_node_that_returns_is_warm_before_it_joins(stock, tmp_path):
+    flags = SMALL, "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 12"
+    faults = [kill(2, "backward", 1, heal_at_step=3)]
+    patches = [treat_job_as_long, partial(wait_for_growth, 7)]
+    job = run_job(
+        tmp_path,
+        *flags,
+        gpus=1,
+        nodes=2,
+        faults=faults,
+        patches=patches,
+        settings=WITH_SCRIPT,
+        **OPTIONS,
+    )
+    check_warm_spare_joined(job)
+    assert [len(plan["degrees"]) for plan in job.entries("plan")] == [2, 1, 2]
+    reference = stock(*flags, ranks=2, **OPTIONS)
+    assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
+
+
+def treat_job_as_long():
+    from everstep.elastic.controller.megatron import warm_ups
+
+    warm_ups.WORTH_WAITING = 0
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(("trouble", "why"), [("program", "runs touch"), ("crash", "SIGKILL")])
+def test_a_failed_warm_up_leaves_a_cold_spare(stock, tmp_path, monkeypatch, trouble, why):
+    monkeypatch.setenv("WARM_UP_TROUBLE", trouble)
+    job = run_job(tmp_path, FLAGS, **losing(1), **OPTIONS)
+    check_same_bits(job, stock(FLAGS, **OPTIONS))
+    (warmed,) = job.entries("spare_warmed")
+    assert why in warmed["why_not"]
+    assert len(job.entries("failure")) == 1
+    assert job.entries("plan")[-1]["action"] == "SWAP_SPARE"
+    check_no_trace(job)
+
+
+@pytest.mark.chaos
+def test_a_recovery_does_not_wait_for_a_warm_up(stock, tmp_path, monkeypatch):
+    monkeypatch.setenv("WARM_UP_TROUBLE", "hang")
+    job = run_job(
+        tmp_path, FLAGS, **losing(1) | {"patches": [wait_for_start_of_warm_up]}, **OPTIONS
+    )
+    check_same_bits(job, stock(FLAGS, **OPTIONS))
+    # The warm-up's deadline would have left an entry.
+    assert not job.entries("spare_warmed")
+    check_no_trace(job)
+
+
+def wait_for_start_of_warm_up():
+    from everstep.trainer.megatron_loop.rank.rank import Rank
+
+    warm_up, mark = Rank.warm_up, Path("warming")
+
+    def marking(rank, order):
+        mark.touch()
+        warm_up(rank, order)
+
+    Rank.warm_up = marking
+    wait_before_step_4(lambda _: mark.exists())

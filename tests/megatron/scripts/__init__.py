@@ -1,0 +1,1 @@
+"""Users' scripts, flags and data loaders, Megatron Bridge, and forks of Megatron."""

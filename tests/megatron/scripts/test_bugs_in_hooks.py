@@ -1,0 +1,86 @@
+"""A job whose hooks have a bug trains to its end without that feature, or without hooks."""
+
+import re
+from functools import partial
+from pkgutil import resolve_name
+
+import pytest
+
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
+from tests.gpu.stock_megatron.oracle import FOCAL
+from tests.megatron.scripts.test_patched_loops import copy_loop
+from tests.megatron.support.jobs import check_same_bits, kill, run_job
+
+pytestmark = pytest.mark.chaos
+FLAGS = SMALL, LOCAL_LAYERS, "--num-layers 1 --global-batch-size 4 --eval-iters 0 --train-iters 9"
+SAVES = "--save saved --load saved --save-interval 3"
+SCRIPT = f"""
+import pathlib, runpy
+import megatron.training
+from megatron.core import safe_globals
+from megatron.core.datasets import utils
+
+# With these two changes, Megatron's wheel also runs and resumes without hooks.
+utils.compile_helpers = lambda: None
+safe_globals.SafeDCPUnpickler._SAFE_CLASSES |= {{(pathlib.PosixPath.__module__, "PosixPath")}}
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
+
+
+def plant(owner, method, first_step):
+    """A patch: from this step on, a method takes other arguments than everstep passes."""
+    from everstep.trainer.megatron_loop.adapter import library
+
+    kind = resolve_name(f"everstep.trainer.megatron_loop.{owner}")
+    plain = getattr(kind, method)
+
+    def changed(*args, **named):
+        if library.current().current_step() >= first_step:
+            named["planted"] = True
+        return plain(*args, **named)
+
+    setattr(kind, method, changed)
+
+
+def test_a_job_continues_without_the_features_that_have_bugs(stock, tmp_path):
+    patches = (
+        partial(plant, "adapter.batches.recorder:BatchRecorder", "next_step", 1),
+        partial(plant, "snapshots.snapshots:Snapshots", "take", 4),
+    )
+    fault = kill(6, "backward", heal_at_step=0)
+    job = run_job(tmp_path, *FLAGS, SAVES, gpus=1, patches=patches, faults=[fault])
+    check_same_bits(job, stock(*FLAGS, ranks=1))
+    banned = [ban["feature"] for ban in job.entries("bans")[-1]["bans"] if ban["source"] == "bug"]
+    assert banned == ["recording the batches", "snapshots"]
+    assert job.entries("plan")[-1]["state_source"] == "checkpoint"
+    assert "everstep itself failed" in job.run.output and "batches/recorder.py" in job.run.output
+
+
+def test_a_trained_run_saves_its_snapshot_and_continues_without_hooks(stock, tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT)
+    bug = partial(plant, "rank.steps:Steps", "step_logged", 6)
+    job = run_job(tmp_path / "job", *FLAGS, SAVES, gpus=1, patches=[bug], script=script)
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert job.entries("checkpoint")[-1]["step"] == job.run.steps[-1]["step"] > 2
+    assert "without hooks, because everstep's code for following" in job.run.output
+    printed = re.findall(r"iteration +(\d+)/.*? loss: (\S+)", job.run.output)
+    steps = stock(*FLAGS, ranks=1).steps
+    expected = {number: next(iter(step.losses.values())) for number, step in steps.items()}
+    assert {int(number): float(loss) for number, loss in printed} == pytest.approx(expected)
+
+
+def test_a_setup_with_an_averaged_model_costs_the_hooks_until_it_is_taken_out(stock, tmp_path):
+    script = tmp_path / "train.py"
+    use_copy = "import copied_loop\nmegatron.training.pretrain = copied_loop.pretrain\n"
+    script.write_text(SCRIPT.replace("runpy.run_path", f"{use_copy}runpy.run_path"))
+    flags = *FLAGS, "--save saved --load saved --save-interval 5 --exit-interval 5"
+    copy_loop(tmp_path, average="torch.nn.Identity()")
+    first = run_job(tmp_path, *flags, gpus=1, script=script)
+    assert first.run.exit_code == 0, first.run.output
+    assert "returned (list, Identity, " in first.entries("restart")[-1]["obstacles"]["hooks"]
+    copy_loop(tmp_path, average=None)
+    fault = kill(8, "backward", heal_at_step=0)
+    second = run_job(tmp_path, *flags, gpus=1, script=script, faults=[fault])
+    assert second.entries("plan")[-1]["state_source"] == "peers", second.run.output
+    assert [line["loss"] for line in second.run.steps] == stock(*FLAGS, ranks=1).losses[5:]

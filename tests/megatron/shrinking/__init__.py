@@ -1,0 +1,1 @@
+"""Jobs that continue on fewer replicas, and grow again."""

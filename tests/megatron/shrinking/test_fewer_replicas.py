@@ -1,0 +1,304 @@
+"""On fewer replicas, Megatron's loop trains as stock Megatron does on all of them."""
+
+import json
+import re
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.gpu.stock_megatron.jobs import SMALL
+from tests.gpu.stock_megatron.oracle import StockFailed, run_stock
+from tests.megatron.support import PROGRAMS
+
+SCRIPT, WRAPPER = PROGRAMS / "pretrain_numbered.py", PROGRAMS / "on_fewer_replicas.py"
+FORKED = PROGRAMS / "pretrain_forked.py"
+
+# Dropout masks depend on the layout. A large epsilon keeps Adam from hiding a wrong scale of the
+# gradient, and from amplifying the rounding errors of gradients that should be zero.
+FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 3
+--lr-warmup-iters 1 --eval-interval 2"""
+SHARDED = "--use-distributed-optimizer --overlap-grad-reduce --overlap-param-gather"
+EXPERTS = """--num-experts 4 --moe-router-topk 2 --disable-bias-linear --swiglu
+--moe-token-dispatcher-type alltoall --moe-router-load-balancing-type aux_loss seq_aux_loss
+--moe-aux-loss-coeff 0.1 0.1 --moe-z-loss-coeff 0.01 --moe-router-score-function sigmoid
+--moe-router-enable-expert-bias --moe-router-bias-update-rate 0.01"""
+MTP = "--mtp-num-layers 1 --position-embedding-type rope --no-rope-fusion"
+RECOMPUTED = "--recompute-granularity full --recompute-method uniform --recompute-num-layers 1"
+PIPELINE = "--pipeline-model-parallel-size 2"
+VIRTUAL = f"{PIPELINE} --num-layers 4 --num-layers-per-virtual-pipeline-stage 1"
+CYCLIC = "--dataloader-type cyclic"
+NOT_COMPARED = ("elapsed time", "throughput")
+
+
+@dataclass(frozen=True)
+class Job:
+    """By default, 3 replicas with 3 microbatches each become 2 that have 5 and 4."""
+
+    flags: str
+    full: int = 3
+    fewer: int = 2
+    batch: str = "--global-batch-size 18"
+    script: Path = SCRIPT
+
+    def run_full(self, folder, *more):
+        flags = FLAGS.replace("--global-batch-size 8", self.batch), self.flags, *more
+        return run_stock(
+            folder, *flags, script=self.script, ranks=self.full, transformer_engine=True
+        )
+
+    def run_fewer(self, folder, *more, **environment):
+        flags = FLAGS.replace("--global-batch-size 8", self.batch), self.flags, *more
+        return run_stock(
+            folder,
+            *(self.full, self.script, *flags),
+            script=WRAPPER,
+            ranks=self.fewer,
+            transformer_engine=True,
+            with_everstep=True,
+            environment=environment,
+        )
+
+
+def samples(run):
+    """The microbatches of each step of training, validation and test. Padding repeats one."""
+    steps = defaultdict(set)
+    for file in run.folder.glob("samples-*.jsonl"):
+        for counters, numbers in map(json.loads, file.read_text().splitlines()):
+            steps[tuple(counters)].add(tuple(numbers))
+    return steps
+
+
+def logged(run):
+    """The numbers in Megatron's log lines for iterations and evaluations, by line and name."""
+    text = (run.folder / f"rank-{len(run.ranks) - 1}.log").read_text()
+    lines = re.findall(r"(iteration +\d+/|validation loss at [^|]*|end of training)(.*\|)", text)
+    return {
+        (" ".join(line.split()), name): float(value)
+        for line, rest in lines
+        for name, value in re.findall(r"\| ([^|:]+): +(\S+) (?=\|)", rest)
+        if not name.startswith(NOT_COMPARED) and "PPL" not in name
+    }
+
+
+def differences(full, fewer, tolerance=1e-5):
+    """What is not as in the `full` run, in the steps that `fewer` has run."""
+    found = []
+    theirs, ours = samples(full), samples(fewer)
+    found += [f"samples after {step}" for step in ours if ours[step] != theirs[step]]
+    theirs, ours = logged(full), logged(fewer)
+    for key, value in ours.items():
+        # The log has three decimals of the norm. It is compared in full below.
+        if key[1] != "grad norm" and value != pytest.approx(theirs[key], abs=tolerance, rel=1e-9):
+            found.append(f"{key}: {value}, not {theirs[key]}")
+    for number, step in fewer.steps.items():
+        norm = full.steps[number].grad_norm  # A step that overflows has none.
+        if step.grad_norm != (norm and pytest.approx(norm, rel=tolerance)):
+            found.append(f"gradient norm of step {number}: {step.grad_norm}, not {norm}")
+    # The first rank and the last have the same place in the model, however many replicas there are.
+    for rank in 0, -1:
+        for name, weight in full.ranks[rank].weights.items():
+            if not torch.allclose(fewer.ranks[rank].weights[name], weight, atol=tolerance, rtol=0):
+                found.append(name)
+    return found
+
+
+def assert_same_training(full, fewer, tolerance=1e-5):
+    assert len(samples(full)) >= len(full.steps) + 2, "there is a validation and a test"
+    assert samples(fewer).keys() == samples(full).keys()
+    assert logged(fewer).keys() == logged(full).keys()
+    assert differences(full, fewer, tolerance) == []
+
+
+DENSE = Job(f"{SHARDED} {CYCLIC} --samples 50 --eval-global-batch-size 6")
+# The expert bias follows only the signs of differences. It takes few tokens for padding to show.
+MOE = Job(f"{EXPERTS} --num-experts 8 {MTP} {RECOMPUTED}", batch="--global-batch-size 6")
+SAVING = "--save saved --save-interval 1"
+
+
+@pytest.fixture(scope="module")
+def dense(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("dense")
+    return DENSE.run_full(folder / "full", SAVING), DENSE.run_fewer(folder / "fewer", SAVING)
+
+
+@pytest.fixture(scope="module")
+def full_moe(tmp_path_factory):
+    return MOE.run_full(tmp_path_factory.mktemp("moe"))
+
+
+def test_a_dense_job_has_the_samples_log_and_weights_of_the_full_job(dense):
+    full, fewer = dense
+    assert logged(full)["iteration 3/", "consumed samples"] == 54
+    assert logged(full)["end of training", "floating point operations"] > 0
+    assert_same_training(full, fewer)
+
+
+def test_padding_counts_in_no_auxiliary_loss_and_no_expert_bias(full_moe, tmp_path):
+    names = {name for _, name in logged(full_moe)}
+    assert {"load_balancing_loss", "seq_load_balancing_loss", "z_loss", "mtp_1 loss"} <= names
+    assert full_moe.ranks[0].weights["decoder.layers.0.mlp.router.expert_bias"].any()
+    assert_same_training(full_moe, MOE.run_fewer(tmp_path))
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("wrapper", "noticed"),
+    [
+        ("attach_loss", "gradient norm of step 1"),
+        ("skip_padding", "router.expert_bias"),
+        ("log_router_loss", "z_loss"),
+        ("log_mtp_loss", "mtp_1 loss"),
+    ],
+)
+def test_the_comparison_notices_padding_that_counts(full_moe, tmp_path, wrapper, noticed):
+    fewer = MOE.run_fewer(tmp_path, PADDING_COUNTS_IN=wrapper)
+    assert noticed in "\n".join(differences(full_moe, fewer))
+
+
+def loading(run):
+    return f"--load {run.folder / 'saved'} --ckpt-step 2"
+
+
+def test_fewer_replicas_resume_from_a_checkpoint_of_the_full_job(dense, tmp_path):
+    full, _ = dense
+    resumed = DENSE.run_fewer(tmp_path, loading(full))
+    assert list(resumed.steps) == [3]
+    assert differences(full, resumed) == []
+
+
+@pytest.mark.chaos
+def test_stock_megatron_resumes_from_a_checkpoint_of_fewer_replicas(dense, tmp_path):
+    full, fewer = dense
+    resumed = DENSE.run_full(tmp_path, loading(fewer))
+    assert list(resumed.steps) == [3]
+    assert differences(full, resumed) == []
+
+
+@pytest.mark.chaos
+def test_the_same_number_of_replicas_also_gets_the_state_of_each_rank_back(dense, tmp_path):
+    _, fewer = dense
+    resumed = DENSE.run_fewer(tmp_path, loading(fewer))
+    assert differences(fewer, resumed, tolerance=0) == []
+    assert "will be ignored" not in (tmp_path / "rank-0.log").read_text()
+
+
+PER_TOKEN = "--calculate-per-token-loss"
+EP2 = "--expert-model-parallel-size 2"
+PAIRS = {"full": 6, "fewer": 4, "batch": "--global-batch-size 6"}
+JOBS = {
+    "habits of forks": Job("--habit=imported_schedule --habit=clipped_values", script=FORKED),
+    "per-token loss": Job(f"{EXPERTS} {MTP} {PER_TOKEN} --count-lengths"),
+    "averaged reports": Job(f"--mean-loss {CYCLIC} --no-data-sharding --samples 47"),
+    "loader workers, ramp and skipped iteration": Job(
+        "--num-workers 1 --train-iters 5 --iterations-to-skip 2 --samples 200",
+        batch="--step-batch-size-schedule 0:6,190:18",
+    ),
+    "one replica, default batch": Job("--ckpt-format torch", full=2, fewer=1, batch=""),
+    "tensor parallelism": Job(
+        f"{EXPERTS} --tensor-model-parallel-size 2 --sequence-parallel", **PAIRS
+    ),
+    "context parallelism": Job(f"{SHARDED} --context-parallel-size 2 --bf16", **PAIRS),
+    # 6 microbatches over 2 replicas are 3, which the interleaved schedule refuses.
+    "virtual stages": Job(
+        f"{EXPERTS} {VIRTUAL} {SHARDED} --recompute-granularity selective --recompute-modules moe",
+        full=6,
+        fewer=4,
+        batch="--global-batch-size 12",
+    ),
+    "expert parallelism": Job(
+        f"{EXPERTS} {EP2} {SHARDED}", full=6, fewer=4, batch="--global-batch-size 12"
+    ),
+    "overlapped expert communication": Job(
+        f"{EXPERTS} {EP2} --overlap-moe-expert-parallel-comm --bf16",
+        full=6,
+        fewer=4,
+        batch="--global-batch-size 12",
+    ),
+}
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("name", JOBS)
+def test_other_jobs_train_as_at_full_size(name, tmp_path):
+    job = JOBS[name]
+    assert_same_training(job.run_full(tmp_path / "full"), job.run_fewer(tmp_path / "fewer"))
+
+
+@pytest.mark.chaos
+def test_recomputation_in_a_pipeline_knows_which_microbatch_is_padding(tmp_path):
+    job = Job(f"{EXPERTS} {MTP} {PIPELINE} {RECOMPUTED}", **PAIRS)
+    full = job.run_full(tmp_path / "full")
+    assert_same_training(full, job.run_fewer(tmp_path / "fewer"))
+    planted = job.run_fewer(tmp_path / "planted", PADDING_COUNTS_IN="backward")
+    assert "decoder.layers.0.mlp.router.weight" in differences(full, planted)
+
+
+@pytest.mark.chaos
+def test_float16_overflows_in_the_same_steps(tmp_path):
+    job = Job(
+        f"""{EXPERTS} --fp16 --accumulate-allreduce-grads-in-fp32 --initial-loss-scale 1048576
+        --hysteresis 1 --train-iters 6""",
+        batch="--global-batch-size 6",
+    )
+    full, fewer = job.run_full(tmp_path / "full"), job.run_fewer(tmp_path / "fewer")
+    scales = [step.loss_scale for step in full.steps.values()]
+    assert scales[0] > scales[-2] == scales[-1], "the first steps overflow, and the last does not"
+    assert_same_training(full, fewer, tolerance=1e-3)
+
+
+def test_the_samples_are_those_of_megatrons_samplers(tmp_path):
+    run_stock(
+        tmp_path,
+        script=PROGRAMS / "compare_samplers.py",
+        transformer_engine=True,
+        with_everstep=True,
+    )
+    assert re.search(r"\d{3,} loaders are the same", (tmp_path / "rank-0.log").read_text())
+
+
+SIZES = """
+from megatron.core.distributed import DistributedDataParallelConfig
+from megatron.training import arguments, get_args, training
+
+def save_checkpoint():
+    print("saved:", get_args().world_size, get_args().data_parallel_size)
+
+training.save_checkpoint = save_checkpoint
+from everstep.trainer.megatron_loop.adapter import hooks
+from everstep.trainer.megatron_loop.adapter.fewer_replicas import feature, world
+hooks.install([feature.FEWER_REPLICAS])
+world.attach(64)
+args = arguments.parse_and_validate_args()
+training.save_checkpoint()
+full = DistributedDataParallelConfig(overlap_grad_reduce=True)
+full.resolve_bucket_size(num_parameters=1, data_parallel_size=64)
+print("afterwards:", args.data_parallel_size, args.ddp_bucket_size, full.bucket_size)
+"""
+
+
+def test_checkpoints_have_the_real_sizes_and_the_buckets_of_the_full_job(tmp_path):
+    (script := tmp_path / "sizes.py").write_text(SIZES)
+    flags = SMALL, SHARDED, "--global-batch-size 128 --tokenizer-type NullTokenizer"
+    run_stock(tmp_path, *flags, script=script, transformer_engine=True, with_everstep=True)
+    log = (tmp_path / "rank-0.log").read_text()
+    assert "saved: 1 1\nafterwards: 64 64000000 64000000\n" in log
+
+
+def test_a_job_that_cannot_shrink_is_refused_before_it_trains(tmp_path):
+    with pytest.raises(StockFailed, match="cannot run on 1 of its 3 GPUs: --data-parallel-random"):
+        Job("--data-parallel-random-init", fewer=1).run_fewer(tmp_path)
+
+
+@pytest.mark.chaos
+def test_a_loss_that_is_reduced_for_the_log_leaves_out_dummy_microbatches(tmp_path):
+    job = Job("--habit=reduced_for_logging", script=FORKED)
+    assert_same_training(job.run_full(tmp_path / "full"), job.run_fewer(tmp_path / "fewer"))
+
+
+@pytest.mark.chaos
+def test_the_audit_finds_a_loss_that_depends_on_other_replicas(tmp_path):
+    with pytest.raises(StockFailed, match="the loss function calls all_reduce across replicas"):
+        Job("--habit=tokens_of_all_replicas", fewer=1, script=FORKED).run_fewer(tmp_path)

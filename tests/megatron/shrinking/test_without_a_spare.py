@@ -1,0 +1,59 @@
+"""A job that loses a GPU for good continues with fewer replicas, and the same samples."""
+
+from functools import partial
+
+import pytest
+import torch
+
+from tests.gpu.stock_megatron.jobs import SMALL, TUNED
+from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, samples
+from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.jobs import check_same_bits, kill, run_job
+
+# Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
+FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 11
+--global-batch-size 18 --eval-interval 5"""
+EXPERT_GROUPS = "--expert-model-parallel-size 2 --global-batch-size 12 --micro-batch-size 1"
+LAYOUTS = [
+    pytest.param(f"{SHARDED} {EXPERTS}", 3, 2, id="MoE"),
+    pytest.param(SHARDED, 3, 2, id="dense", marks=pytest.mark.chaos),
+    pytest.param("", 3, 2, id="no distributed optimizer", marks=pytest.mark.chaos),
+    pytest.param(
+        f"{SHARDED} {EXPERTS} {EXPERT_GROUPS}", 4, 2, id="expert groups", marks=pytest.mark.chaos
+    ),
+]
+
+
+@pytest.mark.parametrize(("flags", "full", "fewer"), LAYOUTS)
+def test_the_job_shrinks_and_grows_again(stock, tmp_path, flags, full, fewer):
+    options = {"script": SCRIPT, "transformer_engine": True}
+    job = run_job(
+        tmp_path,
+        FLAGS,
+        flags,
+        gpus=full,
+        faults=[kill(2, "backward", 1, heal_at_step=3)],
+        patches=[partial(wait_for_growth, 7)],
+        **options,
+    )
+    reference = stock(FLAGS, flags, ranks=full, **options)
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert [len(plan["degrees"]) for plan in job.entries("plan")] == [full, fewer, full]
+    assert not any(plan["lost_steps"] for plan in job.entries("plan"))
+    assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
+    assert samples(job) == samples(reference)
+    for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
+        torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
+        torch.testing.assert_close(ours.optimizer_state, theirs.optimizer_state, atol=1e-5, rtol=0)
+
+
+def test_a_job_that_cannot_shrink_writes_its_snapshot_and_resumes_from_it(stock, tmp_path):
+    flags = (SMALL, TUNED, "--tensor-model-parallel-size 2 --save saved --save-interval 100")
+    settings = ["cluster.return_timeout_seconds=0.1"]
+    run = partial(run_job, tmp_path, *flags, settings=settings, transformer_engine=True)
+    first = run(faults=[kill(4, "backward", slot=1)])
+    assert first.run.summary["outcome"] == "saved", first.run.output
+    (written,) = first.entries("snapshot_written")
+    assert written["step"] >= 2
+    check_same_bits(run(), stock(*flags, ranks=2, transformer_engine=True))
+    assert not [*tmp_path.glob("saved/everstep/snapshot-*")]

@@ -1,0 +1,1 @@
+"""What snapshots and checkpoints hold, and how a job resumes from them."""

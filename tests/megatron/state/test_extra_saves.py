@@ -1,0 +1,28 @@
+"""The checkpoints that only everstep asks for displace none of the script's."""
+
+import pytest
+
+from everstep.elastic.checkpoint.megatron_tracker import iterations
+from tests.megatron.support.bridge_jobs import run_recipe
+from tests.megatron.support.jobs import kill
+
+
+def save_after_every_step():
+    """A patch."""
+    from everstep.trainer.megatron_loop.snapshots.snapshot_schedule import SnapshotSchedule
+
+    SnapshotSchedule.wants_checkpoint = lambda *_: True
+
+
+@pytest.mark.chaos
+def test_most_recent_k_counts_only_the_recipes_checkpoints(tmp_path):
+    job = run_recipe(
+        tmp_path,
+        "checkpoint.most_recent_k=2",
+        gpus=1,
+        faults=[kill(4, "backward", heal_at_step=0)],
+        patches=[save_after_every_step],
+    )
+    assert {each["step"] + 1 for each in job.entries("checkpoint")} > {3, 4, 6}, job.run.output
+    assert iterations(tmp_path / "saved") == [3, 6]
+    assert "everstep: WARNING" not in job.run.output

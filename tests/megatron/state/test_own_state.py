@@ -1,0 +1,173 @@
+"""To a script with its own initialization and state, a recovery is a resume."""
+
+import re
+
+import pytest
+from typer.testing import CliRunner
+
+from everstep.trainer.cli.main import app
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+from tests.gpu.stock_megatron.oracle import FOCAL
+from tests.megatron.support import PROGRAMS
+from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
+
+SCRIPT = PROGRAMS / "pretrain_own_state.py"
+FLAGS = SMALL, TUNED, LOCAL_LAYERS, "--eval-iters 0 --train-iters 8"
+SAVES = "--save saved --load saved --ckpt-format torch --save-interval"
+
+
+def recovered(folder, *flags, **options):
+    faults = [kill(7, "backward", heal_at_step=0)]
+    return run_job(folder, *FLAGS, *flags, gpus=1, script=SCRIPT, faults=faults, **options)
+
+
+def test_a_recovery_keeps_the_scripts_weights_state_and_save_folder(stock, tmp_path):
+    job = recovered(tmp_path, SAVES, "4")
+    check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True))
+    _, recovery = job.entries("plan")
+    assert recovery["state_source"] != "checkpoint"
+    for place in "loaded", "set-up":
+        assert (tmp_path / f"{place}-{recovery['resume_step']}").exists()
+    (folder,) = (tmp_path / "saved").iterdir()
+    assert len([*folder.glob("iter_*")]) == 2
+
+
+@pytest.mark.chaos
+def test_an_added_entry_is_restored_around_transformer_engines_adam(stock, tmp_path):
+    job = recovered(tmp_path, transformer_engine=True)
+    assert job.entries("plan")[-1]["snapshot"] is not None
+    check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True, transformer_engine=True))
+
+
+def load_only_once():
+    """A planted bug: what the script overwrites after the restore stays overwritten."""
+    from everstep.trainer.megatron_loop.snapshots.resume import Resume
+
+    Resume._repair = lambda *_: None
+
+
+@pytest.mark.chaos
+def test_the_checksums_alone_catch_reset_weights(stock, tmp_path):
+    job = recovered(tmp_path, SAVES, "100", patches=[load_only_once])
+    reason = job.entries("recovery_checked")[0]["reason"]
+    assert "word_embeddings.weight lacks the snapshot's checksum" in reason
+    assert job.entries("plan")[-1]["resume_step"] == 0
+    check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True))
+
+
+def register_nothing():
+    import everstep
+
+    everstep.register_state = lambda *_: None
+
+
+@pytest.mark.chaos
+def test_a_script_that_wraps_loading_and_registers_nothing_gets_no_snapshots(stock, tmp_path):
+    job = recovered(tmp_path, SAVES, "100", patches=[register_nothing])
+    assert "because the script changes load_checkpoint" in job.run.output
+    check_same_bits(job, stock(*FLAGS, script=SCRIPT, with_everstep=True))
+
+
+SAVES_A_FILE = f"""
+import runpy, torch
+from megatron.training import training
+
+def decide(*args, plain=training.checkpoint_and_decide_exit, **named):
+    exits = plain(*args, **named)
+    if args[3] == 2:
+        torch.save(torch.ones(1), "saved/iter_0000002/average.pt")
+    return exits
+
+training.checkpoint_and_decide_exit = decide
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_file_in_a_checkpoint_costs_the_snapshots_unless_declared(tmp_path, is_declared):
+    script = tmp_path / "train.py"
+    script.write_text(SAVES_A_FILE)
+    job = run_job(
+        tmp_path,
+        *TINY,
+        f"{SAVES} 2 --train-iters 4",
+        gpus=1,
+        script=script,
+        faults=[kill(3, "optimizer", heal_at_step=0)],
+        settings=[f"megatron.stateless_saves={is_declared}"],
+    )
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert ("average.pt was saved with a checkpoint" in job.run.output) != is_declared
+    assert (job.entries("plan")[-1]["state_source"] == "checkpoint") != is_declared
+
+
+def run_edited(folder, old, new, *flags, **options):
+    script = folder / "train.py"
+    script.write_text(re.sub(old, new, SAVES_A_FILE))
+    return run_job(folder, *TINY, *flags, script=script, **options)
+
+
+@pytest.mark.chaos
+def test_a_failure_before_the_first_save_says_which_state_was_reset(tmp_path):
+    faults = [kill(4, "optimizer", heal_at_step=0)]
+    job = run_edited(
+        tmp_path, "(?<=== |000)2", "6", f"{SAVES} 6 --train-iters 8", gpus=1, faults=faults
+    )
+    resumed = job.entries("plan")[-1]["resume_step"]
+    status = CliRunner().invoke(app, ["status", str(tmp_path / "run")]).output
+    for text in job.run.output, " ".join(status.split()):
+        assert f"average.pt was reset after iteration {resumed}" in text
+
+
+@pytest.mark.chaos
+def test_snapshots_return_after_a_single_file_of_an_unknown_writer(stock, tmp_path):
+    flags = *TINY, "--train-iters 10"
+    job = run_edited(
+        tmp_path,
+        r"2:\s+torch.save.*",
+        '3: torch.os.system("echo 1 > saved/scores.json")',
+        f"{SAVES} 3 --train-iters 10",
+        gpus=1,
+        nodes=2,
+        faults=[kill(8, "optimizer", heal_at_step=0)],
+    )
+    assert [bool(each["own"]["files"]) for each in job.entries("own_files")] == [True, False]
+    assert job.entries("plan")[1]["snapshot"] is not None
+    check_same_bits(job, stock(*flags, ranks=2))
+
+
+SAVES_A_FILE_ONLY_REGULARLY = f"""
+import runpy, torch
+from megatron.training import checkpointing
+
+def save(iterator, iteration, *args, **named):
+    if iteration % 4 == 0:
+        torch.save(torch.ones(1), f"saved/average_{{iteration}}.pt")
+
+checkpointing.maybe_save_dataloader_state = save
+runpy.run_path("{FOCAL}", run_name="__main__")
+"""
+
+
+def save_and_exit_after_iteration_6():
+    from everstep.trainer.megatron_loop.rank.steps import EXIT, Steps
+
+    def count_vote(self, plain=Steps._count_vote):
+        return plain(self) | {EXIT} if self._done == 5 else plain(self)
+
+    Steps._count_vote = count_vote
+
+
+@pytest.mark.chaos
+def test_an_extra_checkpoint_that_turns_out_to_lack_a_file_is_set_aside(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(SAVES_A_FILE_ONLY_REGULARLY)
+    flags = *TINY, f"{SAVES} 4 --train-iters 8"
+    job = run_job(
+        tmp_path, *flags, gpus=1, script=script, patches=[save_and_exit_after_iteration_6]
+    )
+    assert (tmp_path / "saved/everstep/skipped/iter_0000006").exists(), job.run.output
+    job = run_job(tmp_path, *flags, gpus=1, script=script)
+    assert job.entries("plan")[-1]["resume_step"] == 4
+    assert job.run.summary["outcome"] == "completed"

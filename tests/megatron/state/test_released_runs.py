@@ -1,0 +1,76 @@
+"""Runs that a released version left on Megatron's loop resume, and end as stock Megatron does.
+
+In the folder `megatron_loop` of a release, `focal.args` has the script's flags. The run lost a GPU
+that it could not do without, so `saved` has a checkpoint and a newer snapshot. Rounding is allowed,
+because another machine computed the stored steps.
+
+From 0.5.0 (da2bb91) on, the script registers a count of its microbatches. The run of 0.6.0
+(4a4ee80) was last launched with --ckpt-step, and only its record of that load keeps the same
+command from going back again.
+"""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.megatron.support.jobs import run_job
+from tests.released.checks import steps_of
+
+RELEASED = Path(__file__).parents[2] / "released"
+RUNS = sorted(RELEASED.glob("*/megatron_loop"))
+STOCK_SCRIPT = RELEASED / "1b928f8/megatron_loop/pretrain_focal.py"
+"""It trains like the later scripts, which stock Megatron cannot run as they import everstep."""
+LOAD_FLAGS = {"4a4ee80": "--ckpt-step 4"}
+MICROBATCHES = {"da2bb91": 20, "4a4ee80": 12}
+"""The registered count at the end: two for each iteration since a checkpoint was last loaded."""
+
+
+def copy_of(stored, tmp_path):
+    folder = shutil.copytree(stored, tmp_path / "release")
+    for path in folder / "run/config.yaml", folder / "run/journal.jsonl":
+        path.write_text(path.read_text().replace(f"/tmp/release/{stored.name}", str(folder)))
+    return folder
+
+
+@pytest.mark.parametrize("stored", RUNS, ids=lambda path: path.parent.name)
+@pytest.mark.parametrize(
+    ("source", "step"), [("snapshot", 7), pytest.param("checkpoint", 4, marks=pytest.mark.chaos)]
+)
+def test_a_stored_run_resumes_and_ends_on_stock_weights(stock, tmp_path, stored, source, step):
+    folder = copy_of(stored, tmp_path)
+    if source == "checkpoint":
+        shutil.rmtree(folder / "saved/everstep")
+    flags = (stored / "focal.args").read_text()
+    release = stored.parent.name
+    load_flags = LOAD_FLAGS.get(release, "")
+    script = folder / "pretrain_focal.py"
+
+    job = run_job(folder, flags, load_flags, script=script, transformer_engine=True)
+
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert job.entries("plan")[-1]["resume_step"] == step
+    if source == "snapshot" and release in MICROBATCHES:
+        assert f"trained on {MICROBATCHES[release]} microbatches" in job.run.output
+    before = steps_of(stored / "run/steps.jsonl")[:step]
+    assert job.run.steps[: len(before)] == before
+    reference = stock(flags, ranks=2, script=STOCK_SCRIPT, transformer_engine=True)
+    assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
+    for ours, theirs in zip(job.ranks.ranks, reference.ranks, strict=True):
+        torch.testing.assert_close(ours.weights, theirs.weights, atol=1e-5, rtol=0)
+        torch.testing.assert_close(ours.optimizer_state, theirs.optimizer_state, atol=1e-5, rtol=0)
+
+
+@pytest.mark.chaos
+def test_a_snapshot_with_dequantized_fp8_weights_resumes(stock, tmp_path):
+    folder = copy_of(RELEASED / "1b928f8/megatron_fp8", tmp_path)
+    flags = (folder / "focal.args").read_text()
+    options = {"script": folder / "pretrain_focal.py", "transformer_engine": True}
+
+    job = run_job(folder, flags, **options)
+
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert job.entries("plan")[-1]["resume_step"] == 5
+    losses = [line["loss"] for line in job.run.steps if line["step"] >= 5]
+    assert losses == pytest.approx(stock(flags, ranks=2, **options).losses[5:], abs=1e-3)

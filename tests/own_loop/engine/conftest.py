@@ -1,0 +1,3 @@
+from tests.gpu.conftest import _gpus
+
+__all__ = ["_gpus"]

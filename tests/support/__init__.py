@@ -1,0 +1,1 @@
+"""What the real jobs of both loops share."""
