@@ -5,14 +5,17 @@ nodes: 0
 # -- Number of GPUs of each node.
 gpusPerNode: 0
 # -- Fewest GPUs with which a node is still used, such as 7, or 0 to wait for healthy nodes. It
-# permits the controllers to create and delete pods in the namespace.
+# permits the controllers to create and delete pods in the namespace. A ResourceQuota counts both a
+# Pending pod and its fallback pod, and a gang scheduler that holds back the whole job is not
+# overruled. The disruption budget then follows agent.pods, and not `kubectl scale`.
 minGpusPerNode: 0
 # -- Path of the training script in the pods, such as /opt/Megatron-LM/pretrain_gpt.py.
 script: ""
 # -- Arguments of the script, as a list or as one string, which is split as a shell would split it.
 args: ""
-# -- Whether `helm upgrade` applies changes to the running job: true, false, or auto (with `script`).
-# The image must have `everstep upgrade`.
+# -- Whether `helm upgrade` applies changes to the running job: true, false, or auto (with
+# `script`). The image must have `everstep upgrade`. With controller.apiAccess, the hook may list
+# and delete the pods of the namespace.
 upgradeHook: auto
 
 volume:
@@ -74,8 +77,9 @@ controller:
   # -- Number of controllers. One is the leader, and the others are standbys.
   replicas: 2
   # -- Let the controllers create Events, list pods to explain why one is Pending, and delete an
-  # agent's pod that has no usable GPU, which takes a Role: true, false, or auto
-  # (with `script`, upgradeHook, minGpusPerNode or job.kubernetes.watch).
+  # agent's pod that has no usable GPU, which takes a Role: true, false, or auto (with `script`,
+  # upgradeHook, minGpusPerNode or job.kubernetes.watch). Agents get no API token. Events are
+  # dropped while the API server is down, but the journal has everything.
   apiAccess: auto
   # -- Resources of each controller pod.
   resources:
@@ -133,6 +137,9 @@ agent:
   queue: ""
   # -- Pod template that is merged into the agent pods, whose container is named `agent`. Use it for
   # a security context, init containers, sidecars, labels, a scheduler, resource claims or envFrom.
+  # Maps are merged by key and containers by name. Any other list item replaces the one with the
+  # same name (for mounts, the same path, and for tolerations, the same key), or else is appended. A
+  # list of strings replaces the chart's list, and `null` removes a field.
   podTemplate: {}
   # -- Path of a script that bash sources before the agent starts, such as a cloud's NCCL settings.
   source: ""
@@ -146,10 +153,15 @@ etcd:
   # -- Key prefix in an external etcd, such as /team-a.
   prefix: ""
   # -- Whether the bundled etcd requires TLS and a client certificate: auto (with hostNetwork or
-  # etcd.tlsSecret), always or never. An upgrade cannot change this.
+  # etcd.tlsSecret), always or never. An upgrade cannot change this. Argo CD and `helm template`
+  # cannot tell whether a job is new, so without `script` they turn it on only with always or
+  # etcd.tlsSecret.
   tls: auto
   # -- Secret with ca.crt, tls.crt and tls.key. If it is empty and the bundled etcd has TLS, the
-  # chart generates one.
+  # chart generates one. That is RELEASE-etcd-tls, which is immutable, lasts ten years and outlives
+  # `helm uninstall`. Your own certificate for the bundled etcd must be valid for servers and
+  # clients, with the names RELEASE-etcd-ready.NAMESPACE.svc and
+  # RELEASE-etcd-N.RELEASE-etcd-peers.NAMESPACE.svc for N from 0 to 2.
   tlsSecret: ""
   # -- Name in the members' certificates. It is required with TLS and several endpoints.
   serverName: ""
@@ -182,7 +194,8 @@ monitoring:
   # -- Whether the cluster has the Prometheus operator: auto (detect it), always or never. Tools
   # that render the chart without a cluster cannot detect it.
   operator: auto
-  # -- Create a PodMonitor if the cluster has the operator.
+  # -- Create a PodMonitor if the cluster has the operator. If this is false, the alerts select the
+  # series of all jobs instead of only this release's.
   podMonitor: true
   # -- Create a PrometheusRule with this release's alerts if the cluster has the operator.
   rules: true

@@ -1,4 +1,9 @@
-# pretrain_gpt.py on EKS with the EFA device plugin. The image needs libfabric and aws-ofi-nccl.
+# pretrain_gpt.py on EKS with EFA. It needs:
+#
+# - GPU nodes with EFA interfaces in one zone, and the device plugins for NVIDIA GPUs and EFA
+# - libfabric and aws-ofi-nccl in the image
+# - the EBS CSI driver, for etcd's volumes
+# - a ReadWriteMany claim, such as one on FSx for Lustre
 image: {repository: registry.example.com/megatron, tag: "1"}
 nodes: 4
 gpusPerNode: 8
