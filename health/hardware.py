@@ -49,8 +49,11 @@ SETTLED_SECONDS = 1.0
 QUIET_SECONDS = 3600.0
 RETURN_SECONDS = 60.0
 HOUR_SECONDS = 3600.0
-DEVICE_EVENTS, NODE_EVENTS = 10, 40
-"""The most events of each non-fatal severity that a device and a node report per hour."""
+
+# The most events of each non-fatal severity that a device and a node report per hour.
+DEVICE_EVENTS = 10
+NODE_EVENTS = 40
+
 LONGEST_TEXT = 200
 MOST_REPEATS = 100
 

@@ -28,12 +28,19 @@ from statistics import median
 
 from everstep.health.events import DeviceId
 
-SLOW, HEALTHY, FAR = log(1.1), log(1.05), log(1.8)
-"""The logarithms of the slowdown factors at which a device counts as slow, as healthy again, and as
-changed so much that a few steps prove it."""
-QUICK, LEARNED, WINDOW, LONG = 3, 8, 16, 64
-"""Numbers of steps. A device's baseline is learned from LEARNED steps, and the other three are the
-lengths of the windows in which a slowdown is looked for."""
+# The logarithms of the slowdown factors at which a device counts as slow, as healthy again, and as
+# changed so much that a few steps prove it.
+SLOW = log(1.1)
+HEALTHY = log(1.05)
+FAR = log(1.8)
+
+# Numbers of steps. A device's baseline is learned from LEARNED steps, and the other three are the
+# lengths of the windows in which a slowdown is looked for.
+QUICK = 3
+LEARNED = 8
+WINDOW = 16
+LONG = 64
+
 ERRORS = 4.0
 MOST_SPREAD = log(1.5)
 DRIFT = 0.001

@@ -48,7 +48,8 @@ class ThrottleReasons:
             elif signal.name in BEYOND:
                 least, most, words = BEYOND[signal.name]
                 reason = "" if least <= signal.value <= most else words.format(signal.value)
-            self._values[key], self._signs[signal.device][key[1:]] = signal.value, reason
+            self._values[key] = signal.value
+            self._signs[signal.device][key[1:]] = reason
 
     def by_device(self) -> tuple[tuple[DeviceId, str], ...]:
         """Return the throttle reasons of each device that has any, as one string per device."""

@@ -238,7 +238,8 @@ class NodeDevices:
         if fired is not None and self._has_real_error(member.device):
             # The real error is reported, but its end does not end the injected fault.
             until = self._faults[fired.fault].heal_at_step
-            device.heals_at, device.is_out = until or None, until is None
+            device.heals_at = until or None
+            device.is_out = until is None
         if is_broken:
             fired = device.injected
         if fired is not None:

@@ -20,8 +20,10 @@ from everstep.health.node_signals import NodeState
 
 SERVERS = 3
 MOST_SKEW_SECONDS = 10.0
-REFUSED, NODES_LOST = 2, 5
-"""The exit codes of a job that was refused, and of a job that lost too many nodes."""
+REFUSED = 2
+"""The exit code of a job that was refused."""
+NODES_LOST = 5
+"""The exit code of a job that lost too many nodes."""
 SAME_RUN_DIR = (
     "All nodes must see that directory, and have the same --run-dir and --save, so neither may "
     "contain a time that each node works out for itself."

@@ -19,10 +19,15 @@ from uuid import uuid4
 
 TRACKER: Final = "latest_checkpointed_iteration.txt"
 TRAIN_STATE: Final = "latest_train_state.pt"
-METADATA, BACKENDS = ".metadata", "metadata.json"
-"""The files that a save in one of the distributed formats writes last."""
-RUN_CONFIG, OWN_TRAIN_STATE = "run_config.yaml", "train_state.pt"
-"""The files that Bridge, and Megatron from version 0.21 on, then add to the checkpoint."""
+
+# The files that a save in one of the distributed formats writes last.
+METADATA = ".metadata"
+BACKENDS = "metadata.json"
+
+# The files that Bridge, and Megatron from version 0.21 on, then add to the checkpoint.
+RUN_CONFIG = "run_config.yaml"
+OWN_TRAIN_STATE = "train_state.pt"
+
 _CHECKPOINT_FILE: Final = re.compile(
     r"(^|/)iter_\d+/(\w*__\d+_\d+\.distcp|\.metadata(\.tmp)?|(metadata|integrity)\.json"
     r"|run_config\.yaml|(common|train_state)\.pt|mp_rank_[\d_]+/(model_optim_rng|distrib_optim"

@@ -115,7 +115,8 @@ class Draining:
         if self._mitigated == (known := (slow.changes, job.members.changes, overdue)):
             slow.settle()
             return []
-        self._mitigated, least = known, job.shape.rules.least_gain
+        self._mitigated = known
+        least = job.shape.rules.least_gain
         placed = [member.device for member in job.placed if member.device in overdue]
         devices, gain = best_to_exclude(
             job.planner, job.situation(now), plan, slow.slowness, placed

@@ -25,7 +25,8 @@ class Fabrics:
     def recall(self, journaled: Journaled) -> None:
         """Restore what earlier leaders knew, since a recovery cannot wait for the labels."""
         for entry in journaled.of(NvlinkDomainEntry):
-            self._entries[entry.node], self._listed = entry, None
+            self._entries[entry.node] = entry
+            self._listed = None
             if entry.label_of:
                 self.labels[entry.label_of] = entry.domain
 

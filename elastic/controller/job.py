@@ -674,7 +674,8 @@ class Job(ABC):
         ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
         if min(steps.get(member, -1) for member in ends) <= plan.resume_step:
             return []
-        old, (oldest, *_) = list(self.plans)[:-KEPT_PLANS], list(self.plans)[-KEPT_PLANS:]
+        old = list(self.plans)[:-KEPT_PLANS]
+        oldest, *_ = list(self.plans)[-KEPT_PLANS:]
         effects: list[Effect] = [Send(WholePlan(self.plans[oldest]))]
         for generation in old:
             del self.plans[generation]

@@ -26,8 +26,11 @@ from everstep.health.formatting import duration
 FIRST_SECONDS = 60.0
 """The time until the first checkpoint, which measures the cost of a save and tests the checkpoint
 location early."""
-SHORTEST_SECONDS, LONGEST_SECONDS = 10.0, 1800.0
-"""The checkpoint interval's bounds. Measurements may be wrong, and half an hour is a large loss."""
+
+# The checkpoint interval's bounds. Measurements may be wrong, and half an hour is a large loss.
+SHORTEST_SECONDS = 10.0
+LONGEST_SECONDS = 1800.0
+
 DEVICE_SECONDS = 50_000 * 3600.0
 """Time between two failures of a device: 419 unexpected interruptions in 54 days on 16,384 GPUs
 ("The Llama 3 Herd of Models", 2024, table 5)."""

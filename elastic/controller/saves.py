@@ -275,7 +275,9 @@ class Saves:
         """
         newest, awaited = self._reported
         if newest.precedes(checkpoint):
-            newest, awaited = self._reported = checkpoint, set(self._placed)
+            newest = checkpoint
+            awaited = set(self._placed)
+            self._reported = newest, awaited
         if checkpoint != newest or member not in awaited:
             return []
         awaited.remove(member)

@@ -76,7 +76,8 @@ class SlowDevices:
             return []
         entries: list[Effect] = []
         if self._generation != plan.generation:
-            self._generation, self._steps = plan.generation, {}
+            self._generation = plan.generation
+            self._steps = {}
             self._works = kinds_of_work(self._planner, plan)
             self._found.begin_layout()
             # The GPU may return repaired, and must not be excluded for its old slowdown.

@@ -54,7 +54,8 @@ class SlowUserCode:
         slow = self._newest
         if slow is None or done.at < slow.at:
             return []
-        self._newest, self._journaled = None, set()
+        self._newest = None
+        self._journaled = set()
         return [UserCodeReturnedEntry(step=slow.step, ended_at=slow.at)]
 
 

@@ -74,7 +74,8 @@ class Updates(ABC):
     """The name of the training loop in the journal."""
 
     def __init__(self, plans: Mapping[int, Plan], first: Update | None) -> None:
-        self._plans, self._current = plans, first
+        self._plans = plans
+        self._current = first
         """The applied update, to which a failed trial returns. None is the original command."""
         self._known: set[str] = set()
         self.request: UpdateRequested | None = None
@@ -232,7 +233,8 @@ class Updates(ABC):
             entries.append(self._reverted(plan, reason) if is_reverted else self._applied(plan))
         if plans:
             newest = self._updates_in(plans[-1])
-            self._current, self._trial = newest.update, plans[-1] if newest.trial else None
+            self._current = newest.update
+            self._trial = plans[-1] if newest.trial else None
             if newest.trial and newest.trial.id in applied:
                 self._current = newest.trial
                 self._trial = None

@@ -47,8 +47,10 @@ from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.store.port import Change, Store
 from everstep.health.node_signals import AllListed, NodeState, Unreachable
 
-LOOK_SECONDS, FIRST_LOOK_SECONDS = 60.0, 2.0
-"""The longest and the first interval between checks on missing agents' pods. It doubles."""
+LOOK_SECONDS = 60.0
+"""The longest interval between checks on missing agents' pods."""
+FIRST_LOOK_SECONDS = 2.0
+"""The first such interval, which then doubles."""
 
 Notify = Callable[[str], None]
 
@@ -200,7 +202,8 @@ class KubeNodes:
             self._expect_deletion(news, now)
             # A label may vanish for a while, as during an upgrade of the GPU Operator.
             if news.nvlink_domain not in ("", self._domains.get(news.name)):
-                self._domains[news.name], self._has_new_domains = news.nvlink_domain, True
+                self._domains[news.name] = news.nvlink_domain
+                self._has_new_domains = True
             return
         if news.key == leader_key(self._job):
             self._leads = news.value == self._name.encode()
@@ -262,7 +265,8 @@ class KubeNodes:
         except Unreachable as error:
             if error.problem != self._problem:
                 await asyncio.to_thread(self._notify, f"Cannot check the agents' pods: {error}.")
-            self._problem, self._look_at = error.problem, loop.time() + self._look_seconds
+            self._problem = error.problem
+            self._look_at = loop.time() + self._look_seconds
             return
         self._problem = ""
         if has_created:

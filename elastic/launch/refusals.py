@@ -24,8 +24,10 @@ from everstep.elastic.protocol.keys import (
 )
 from everstep.elastic.store.port import Store
 
-ATTEMPTS, TRANSIENT_ATTEMPTS = 3, 10
-"""The starts that a node gets. With Kubernetes' backoff, ten take about half an hour."""
+ATTEMPTS = 3
+"""The starts that a node gets."""
+TRANSIENT_ATTEMPTS = 10
+"""The starts after transient errors. With Kubernetes' backoff, ten take about half an hour."""
 MOST_CHARACTERS = 1000
 
 

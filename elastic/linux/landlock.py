@@ -10,8 +10,11 @@ from typing import Final
 
 from everstep.elastic.linux.system_calls import call
 
-CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446
-"""The numbers of the system calls, which are the same on all architectures."""
+# The numbers of the system calls, which are the same on all architectures.
+CREATE_RULESET = 444
+ADD_RULE = 445
+RESTRICT_SELF = 446
+
 PR_SET_NO_NEW_PRIVS: Final = 38
 _ASK_VERSION: Final = 1
 _PATH_BENEATH: Final = 1

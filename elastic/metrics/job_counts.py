@@ -44,8 +44,10 @@ times the previous one."""
 RETURN = "return"
 """The `kind` label of a recovery without a failure, such as when a GPU returns."""
 SHARED = str(Tier.SHARED)
-NO_COPY, ROLLBACK = "no_copy", "rollback"
-"""The reasons why committed steps are repeated."""
+
+# The reasons why committed steps are repeated.
+NO_COPY = "no_copy"
+ROLLBACK = "rollback"
 
 
 @dataclass(slots=True)

@@ -26,8 +26,10 @@ from everstep.ntp.layout.atoms import AtomCounts, AtomSizes
 from everstep.ntp.layout.geometry import ShardMap
 from everstep.ntp.layout.micro_batches import micro_batch_size
 
-MEASURED_STEPS, MEASURED_SECONDS = 20, 60.0
-"""The steps and the seconds that a plan must run before its measured speeds are trusted."""
+# The steps and the seconds that a plan must run before its measured speeds are trusted.
+MEASURED_STEPS = 20
+MEASURED_SECONDS = 60.0
+
 NOISE = 1.05
 """The factor by which a measured time per sample must differ from the estimate to replace it."""
 

@@ -28,8 +28,10 @@ HOST = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 """A host name. Nothing else may reach the command line of another user's sbatch."""
 KEPT_SECONDS = 30 * 86_400.0
 SLOW_AGAIN_SECONDS = 3600.0
-OUTAGE_NODES, OUTAGE_SECONDS = 4, 60.0
-"""A job that loses this many nodes within this time has lost its network or its allocation."""
+
+# A job that loses this many nodes within this time has lost its network or its allocation.
+OUTAGE_NODES = 4
+OUTAGE_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -132,7 +132,8 @@ class IncidentHistory:
         """Add a journal entry, and return the incidents that it shows to be over."""
         match entry:
             case StartEntry() | RestartEntry():
-                self.loop, self.sees_steps = entry.loop or "everstep", has_hooks(entry)
+                self.loop = entry.loop or "everstep"
+                self.sees_steps = has_hooks(entry)
                 for case in self._cases:
                     case.is_of_this_start = False
             case WorkersReadyEntry(host=str(host)):
@@ -257,9 +258,11 @@ class IncidentHistory:
         incident = case.incident
         incident.times += 1
         incident.fault = incident.fault and new.incident.fault
-        incident.seconds, incident.response = None, new.incident.response
+        incident.seconds = None
+        incident.response = new.incident.response
         incident.failed_at = new.incident.failed_at or incident.failed_at
-        case.generation, case.failure_ids = new.generation, new.failure_ids
+        case.generation = new.generation
+        case.failure_ids = new.failure_ids
         self._cases.remove(case)
         self._cases.append(case)
 
@@ -401,8 +404,11 @@ def _merge(case: _Case, new: _Case) -> None:
     case.failure_ids |= new.failure_ids
     old.failed_at = found.failed_at or old.failed_at
     if found.stopped_training and not old.stopped_training:
-        old.stopped_training, old.response, case.generation = True, "", new.generation
-        old.at, old.step = found.at, found.step
+        old.stopped_training = True
+        old.response = ""
+        case.generation = new.generation
+        old.at = found.at
+        old.step = found.step
     old.others |= {it.device: it.host for it in (old, found) if it.device} | found.others
     is_elsewhere = found.device not in (None, old.device)
     # An injected fault explains its GPU's symptoms, but no real error of the hardware.
@@ -411,15 +417,20 @@ def _merge(case: _Case, new: _Case) -> None:
     elif not is_elsewhere and case.weight < _Weight.HARDWARE:
         old.fault = old.fault or found.fault
     if new.weight > case.weight:
-        case.weight, old.kind = new.weight, found.kind
+        case.weight = new.weight
+        old.kind = found.kind
         # The controller's verdict only classifies an error that is already described.
         if is_elsewhere or new.weight is not _Weight.FIRST_ERROR:
             old.cause = found.cause
         if is_elsewhere:
-            old.device, old.host, old.uuid = found.device, found.host, found.uuid
-            old.log_file, old.log = found.log_file, found.log
+            old.device = found.device
+            old.host = found.host
+            old.uuid = found.uuid
+            old.log_file = found.log_file
+            old.log = found.log
     if not is_elsewhere:
-        old.log_file, old.log = old.log_file or found.log_file, old.log or found.log
+        old.log_file = old.log_file or found.log_file
+        old.log = old.log or found.log
     if old.step is None:
         old.step = found.step
     if old.times == 1 and found.stopped_training:

@@ -386,7 +386,8 @@ class JobStats:
             case UserCodeReturnedEntry():
                 self.slow_user_code = None
             case SnapshotIntervalEntry():
-                self.snapshot_interval, self.snapshot_interval_cause = entry.steps, entry.cause
+                self.snapshot_interval = entry.steps
+                self.snapshot_interval_cause = entry.cause
             case SnapshotCostEntry():
                 self.snapshot_cost = entry
                 self.why_no_snapshots = None
@@ -396,7 +397,8 @@ class JobStats:
                 self.why_no_snapshots = entry.own.why_no_snapshots or self.why_no_snapshots
                 self.reset_state = entry.own.what_was_reset
             case NoSnapshotsEntry():
-                self.snapshot_cost, self.why_no_snapshots = None, entry.reason
+                self.snapshot_cost = None
+                self.why_no_snapshots = entry.reason
             case ScriptErrorEntry():
                 self.script_error = entry
             case UpdateAppliedEntry():
@@ -420,7 +422,8 @@ class JobStats:
                     self.why_no_guests = None
                 self.bans = entry.bans
             case RetryEntry():
-                self.retry, self.reason = entry, str(entry)
+                self.retry = entry
+                self.reason = str(entry)
             case ResumedEntry() if self.retry and entry.generation > self.retry.generation:
                 self.retry = None
             case StillRunningEntry():
@@ -493,14 +496,19 @@ class JobStats:
                 f"{FORMAT}. Install a newer everstep."
             )
         if isinstance(entry, StartEntry):
-            self.job, self.updated, reason = entry.job or self.job, {}, self.reason
+            self.job = entry.job or self.job
+            self.updated = {}
+            reason = self.reason
         else:
             self.updated = (entry.update or {}).get("settings", {})
             reason = "The job was restarted."
         self.loop = entry.loop or "everstep"
         self.update_problem = None
         self.script_error = self.why_no_guests = self.why_no_snapshots = None
-        self.obstacles, self.checks, self.bans, self.retry = Obstacles.at(entry), {}, (), None
+        self.obstacles = Obstacles.at(entry)
+        self.checks = {}
+        self.bans = ()
+        self.retry = None
         self.workers = entry.workers or self.workers
         self.started_at = entry.at
         for known in (
@@ -575,7 +583,8 @@ class JobStats:
         Once a minute, this also remembers how the job has spent its time so far, such as on
         training or on recovery. The last hour of those totals gives the recent goodput.
         """
-        self.line, at = lines[-1], lines[-1]["at"]
+        self.line = lines[-1]
+        at = lines[-1]["at"]
         self.last_at = max(self.last_at, at)
         self.time_breakdown.add_steps(lines)
         self.recent.add(lines)

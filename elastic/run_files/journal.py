@@ -322,7 +322,8 @@ class Recorder:
             self._damage.append(problem)
 
     def _remember(self, entry: JournalEntry) -> None:
-        self.is_new, journaled = False, self.journaled
+        journaled = self.journaled
+        self.is_new = False
         journaled.add(entry)
         match entry:
             case WorkersReadyEntry(host=str(host)):

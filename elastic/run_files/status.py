@@ -29,9 +29,11 @@ from everstep.elastic.run_files.speed_record import Slowdown
 from everstep.elastic.run_files.summary import summarize_failures
 from everstep.elastic.run_files.time_breakdown import goodput
 
-SILENT_SECONDS, SILENT_STEPS = 60.0, 10
-"""A job counts as silent once it has finished no step for both this many seconds and this many
-step times."""
+# A job counts as silent once it has finished no step for both this many seconds and this many step
+# times.
+SILENT_SECONDS = 60.0
+SILENT_STEPS = 10
+
 LONGEST_RECOVERY = 900.0
 """The seconds without a journal entry after which a starting or recovering job counts as silent."""
 SHOWN_FAILURES = 5

@@ -15,8 +15,9 @@ from everstep.elastic.simulation.policies import why_not
 from everstep.elastic.simulation.scenario import OURS, PEERS, Policy, Scenario
 from everstep.elastic.simulation.spares import Track, Trials
 
-ALL_SEEDS_GPUS, FEWEST_SEEDS = 8192, 4
-"""A larger job has more failures in each run, so the sweep over sizes gives it fewer seeds."""
+# A larger job has more failures in each run, so the sweep over sizes gives it fewer seeds.
+ALL_SEEDS_GPUS = 8192
+FEWEST_SEEDS = 4
 
 
 @dataclass(frozen=True, slots=True)

@@ -283,7 +283,9 @@ class _Run:
 
     def _catch_up(self) -> None:
         """React to the changes during the stall that has just ended."""
-        self._replan_after_stall, before, after = False, self._layout, self._possible()
+        before = self._layout
+        after = self._possible()
+        self._replan_after_stall = False
         if self._last_was_repair and after.throughput:
             if self._job.grows(before, after):
                 self._stall_for("rejoin", self._job.pause_to_grow(before, after))
@@ -300,7 +302,8 @@ class _Run:
     def _adopt(self, layout: Layout) -> None:
         if self._records and (layout != self._layout or not self._timeline):
             self._timeline.append((self._now, layout))
-        self._layout, self._throughput = layout, self._job.adopt(layout)
+        self._throughput = self._job.adopt(layout)
+        self._layout = layout
         if not layout.throughput:
             self._stall_end = self._now
 

@@ -151,7 +151,8 @@ class _EverstepChoice:
         damaged = [degree for degree in replicas.elements() if degree < shape.tensor]
         damaged += [0] * (shape.replicas - replicas.total())
         alike = Counter(tuple(damaged[n::count]) for n in range(min(count, len(damaged))))
-        alike[()], costs = count - alike.total(), Counter[float]()
+        alike[()] = count - alike.total()
+        costs = Counter[float]()
         for degrees, number in (+alike).items():
             ep_group = dict(enumerate(degrees + (shape.tensor,) * (ep_groups.size - len(degrees))))
             kinds = [model.kind(replica, degree) for replica, degree in ep_group.items() if degree]

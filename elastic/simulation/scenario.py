@@ -18,8 +18,11 @@ from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 
 MOST_FAILURES = 2_000_000
 """The most failures in one simulated run. More would take several GB of memory."""
-PLANNED_GPUS, PLANNED_FAILURES = 2048, 100
-"""The most GPUs, and failures per seed, for which the real planner is fast enough."""
+
+# The most GPUs, and failures per seed, for which the real planner is fast enough.
+PLANNED_GPUS = 2048
+PLANNED_FAILURES = 100
+
 TOLERANCE = 0.02
 """The train.batch_tolerance of the policy megatron-tolerant."""
 

@@ -431,7 +431,9 @@ def _by_block(ranges: Ranges) -> _Pieces:
         number, start = divmod(offset, BLOCK_BYTES)
         while rest:
             pieces.setdefault(number, []).append((start, rest[: BLOCK_BYTES - start]))
-            number, start, rest = number + 1, 0, rest[BLOCK_BYTES - start :]
+            rest = rest[BLOCK_BYTES - start :]
+            start = 0
+            number = number + 1
     return pieces
 
 

@@ -88,7 +88,8 @@ class Commits:
         self.committed = newest = max(complete)
         self._slots = {step: slot for step, slot in self._slots.items() if step >= newest}
         if self._is_due(newest):
-            self._next_older, self._keeps_older = newest + self._older_every, not lacks_memory
+            self._next_older = newest + self._older_every
+            self._keeps_older = not lacks_memory
             if self._keeps_older:
                 older = *self._older.items(), (newest, self._slots[newest])
                 self._older = dict(older[-OLDER_SLOTS:])

@@ -25,7 +25,9 @@ class FirstCopies:
         """Record that `size` bytes were sent from this node's address `host`."""
         with self._lock:
             if slot.generation > self._generation:
-                self._generation, self._host, self._copies = slot.generation, host, {}
+                self._generation = slot.generation
+                self._host = host
+                self._copies = {}
             if slot.generation == self._generation:
                 self._copies.setdefault(slot.rank, (began, ended, size))
 

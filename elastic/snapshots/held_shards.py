@@ -108,7 +108,8 @@ class HeldShards(Generic[Content]):
         if committed < self._committed:
             # Another rank is ahead, and knows better what to keep.
             return
-        self._committed, self._needed = committed, {committed}
+        self._committed = committed
+        self._needed = {committed}
         known = self._older | {SnapshotId(committed.generation, step) for step in older or ()}
         self._older = set() if older is None else set(sorted(known)[-OLDER_SLOTS:])
         self._held = {
@@ -177,7 +178,8 @@ class HeldShards(Generic[Content]):
         # The plan's ranks may have committed a snapshot before a buddy node hears of the plan.
         if self._committed.generation < generation:
             last = max((snapshot.step for snapshot in kept if snapshot), default=-1)
-            self._needed, self._older = set(kept), {it for it in self._older if it.step <= last}
+            self._needed = set(kept)
+            self._older = {it for it in self._older if it.step <= last}
         self._held = {
             slot: shard
             for slot, shard in self._held.items()

@@ -36,8 +36,11 @@ COSTLY_SECONDS_AT_RISK = 600.0
 """The most work that `auto` lets a failure undo if they are."""
 MIN_COST = 0.001
 """`auto` assumes at least this cost, as a hidden copy still uses CPUs and the network."""
-AS_PLANNED, EARLY, URGENT = "as planned", "early", "urgent"
-"""The words in which a rank says when it wants the next snapshot."""
+
+# The words in which a rank says when it wants the next snapshot.
+AS_PLANNED = "as planned"
+EARLY = "early"
+URGENT = "urgent"
 
 Limit: TypeAlias = float | Literal["auto"] | None
 """A value of megatron.max_snapshot_overhead."""
@@ -185,8 +188,10 @@ class Pace:
         self._was_late |= is_due and not has_snapshot
         self._steps += 1
         if has_snapshot:
-            self._newest, self._taken = step, self._taken + 1
-            self._is_wanted, self._taken_at = False, self._ends[-1]
+            self._newest = step
+            self._taken = self._taken + 1
+            self._is_wanted = False
+            self._taken_at = self._ends[-1]
         if self._steps < WINDOW_STEPS or not (is_due or has_snapshot):
             return False
         self._achieved = round(self._steps / max(1, self._taken), 1) * self._was_late
@@ -204,7 +209,8 @@ class Pace:
 
         A small change is ignored, unless the present interval breaks what the setting promises.
         """
-        self._cost, present = cost, self._for_cost
+        present = self._for_cost
+        self._cost = cost
         needed = snapshot_interval(
             self._limit, cost, step_seconds, self._between_failures, self._commit_steps
         )

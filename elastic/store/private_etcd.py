@@ -112,7 +112,8 @@ class PrivateEtcd:
         self._spool = open_spool(log)
         self._among = among
         if among is None:
-            self._host, (self._client_port, self._peer_port) = host, _free_ports(2, host)
+            self._host = host
+            self._client_port, self._peer_port = _free_ports(2, host)
         else:
             self._host, self._client_port, self._peer_port = among[0].places[among[1]]
         self._process: subprocess.Popen[bytes] | None = None
@@ -183,7 +184,8 @@ class PrivateEtcd:
     async def others_have_quorum(self) -> bool:
         """Return whether enough other members are listening to form a quorum without this one."""
         assert self._among is not None
-        (members, own), listening = self._among, 0
+        members, own = self._among
+        listening = 0
         for number in members.places.keys() - {own}:
             with suppress(OSError):
                 connecting = asyncio.open_connection(*members.places[number][:2])

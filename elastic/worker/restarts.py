@@ -227,7 +227,8 @@ class Restarts:
             self._run = None
         self.stage = stage
         self._since = now
-        self._kill_at, self._late_at = now + seconds, math.inf
+        self._kill_at = now + seconds
+        self._late_at = math.inf
 
     def _carry_on(self, now: float) -> list[Effect]:
         """Answer the order to stop, and start the next rank, now that the last one is over."""
@@ -267,7 +268,8 @@ class Restarts:
             self.needs_store = False
         seconds = self._grace_seconds if order.urgent else self.pause_seconds
         if order.after_sigterm and self._run.handles_sigterm:
-            self._run.got_sigterm, seconds = True, self._handler_seconds
+            seconds = self._handler_seconds
+            self._run.got_sigterm = True
         if self.stage is Stage.RUNNING and seconds:
             self._kill_at = min(self._kill_at, now + seconds)
             return [StopRank(order)]
@@ -289,7 +291,8 @@ class Restarts:
     def _adopt(self, plan: Plan, now: float) -> list[Effect]:
         assert plan.snapshots is not None
         is_usable = plan.is_in_place and plan.snapshots.command == self._command
-        self._planned, self._command = plan.generation, plan.snapshots.command
+        self._planned = plan.generation
+        self._command = plan.snapshots.command
         # The order to stop for a later plan may have overtaken this one.
         if plan.generation >= self._generation:
             self._generation = plan.generation
@@ -337,7 +340,8 @@ class Restarts:
             return self._give_up(message.why_not, now) if message.why_not else self._rest(now)
         if (run := self._run) is None:
             return []
-        run.listens, is_running = True, self.stage is Stage.RUNNING
+        is_running = self.stage is Stage.RUNNING
+        run.listens = True
         match message:
             case Quiesced():
                 return self._paused(now) if is_running else []
@@ -354,7 +358,8 @@ class Restarts:
                 # The worker's deadlines apply instead of the agent's, which would blame the GPU.
                 return []
             case PhaseDone(phase=RecoveryPhase.RESUME):
-                run.is_starting, self._late_at = False, math.inf
+                run.is_starting = False
+                self._late_at = math.inf
                 return [*self._report_start(run), message]
             case PhaseDone() if is_running:
                 self._begin_phase(run.plan, now)
@@ -440,7 +445,8 @@ class Restarts:
             return [WarmedUp(self._generation, self._member, why, seconds)]
         if self.stage is Stage.RUNNING and self._run.is_attempt:
             return [InPlaceFailed(self._run.plan.generation, self._member, why)]
-        self._why_new, self._was_gpu_busy = why, self._run.is_gpu_busy
+        self._why_new = why
+        self._was_gpu_busy = self._run.is_gpu_busy
         return []
 
     def _report_network_error(self, how: str) -> list[Effect]:

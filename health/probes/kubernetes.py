@@ -41,8 +41,10 @@ WATCH_SECONDS = 120
 silent for ANSWER_SECONDS longer is dead, whether or not bookmarks arrive every minute."""
 ANSWER_SECONDS = 30.0
 """The timeout for a response of the Kubernetes API server to start or to continue."""
-FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 1.0, 60.0
-"""The range of the delay between two attempts to reach the API server."""
+
+# The range of the delay between two attempts to reach the API server.
+FIRST_DELAY_SECONDS = 1.0
+LONGEST_DELAY_SECONDS = 60.0
 
 
 class _PageMetadata(msgspec.Struct, frozen=True, rename={"version": "resourceVersion"}):

@@ -101,7 +101,9 @@ class ExpertMap:
     """
 
     def __init__(self, ep_groups: EpGroups, dense: ParallelLayout) -> None:
-        self.ep_groups, self.axis, base = ep_groups, ep_groups.axis, dense.tp_base
+        self.ep_groups = ep_groups
+        self.axis = ep_groups.axis
+        base = dense.tp_base
         counts = AtomCounts.by_axis({ep_groups.axis: ep_groups.atoms})
         (full,) = full_layout(counts, ep_groups.size * base, 1).replicas
         shards: dict[tuple[int, ...], ShardMap] = {}

@@ -46,7 +46,8 @@ class Matmul:
         if not bool(wrong.any()):
             return None
         row, column = wrong.nonzero()[0].tolist()
-        rows, inner, columns = *self.left.shape, self.right.shape[1]
+        rows, inner = self.left.shape
+        columns = self.right.shape[1]
         kind = str(self.left.dtype).removeprefix("torch.")
         actual, expected = (float(matrix[row, column]) for matrix in (found, self.expected))
         return (

@@ -202,7 +202,8 @@ def read_settings(path: Path) -> dict[str, Any]:
 def _resolve_aliases(tree: dict[str, Any]) -> None:
     """Replace each alias in the nested settings by its canonical name. Raises ConfigError."""
     for name, alias in ALIASES.items():
-        (section, key), other = name.split("."), alias.partition(".")[2]
+        section, key = name.split(".")
+        other = alias.partition(".")[2]
         if isinstance(settings := tree.get(section), dict) and other in settings:
             value = settings.pop(other)
             first = settings.setdefault(key, value)

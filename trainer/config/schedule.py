@@ -136,7 +136,8 @@ def stage_schedules(train: TrainConfig) -> tuple[StageSchedule, ...]:
     borders = [e.first_step for e in later if train.stages[e.number - 1].names_schedule]
     found = [StageSchedule(0, own.train)]
     for stage, given in zip(later, train.stages, strict=True):
-        (origin, rates), first = found[-1], stage.first_step
+        origin, rates = found[-1]
+        first = stage.first_step
         named = given.schedule_settings
         if given.schedule_from_step is not None:
             origin = given.schedule_from_step

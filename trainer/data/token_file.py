@@ -39,11 +39,13 @@ TYPES: Final = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}
 """Megatron's codes for integer dtypes. Codes 6 and 7 are floating-point types, which are not
 tokens."""
 
-SAMPLES, SAMPLE_BYTES = 64, 4096
-"""The number and the size of the pieces of PREFIX.bin that the fingerprint covers."""
-FEWEST_ZEROS, MOST_ZEROS = 4096, 1 << 20
-"""Lengths in bytes at which a run of zeros counts as a hole left by a failed copy: the first if the
-run covers a whole document, and the second otherwise."""
+SAMPLES = 64
+"""The number of pieces of PREFIX.bin that the fingerprint covers."""
+SAMPLE_BYTES = 4096
+FEWEST_ZEROS = 4096
+"""So many zero bytes count as a hole left by a failed copy, if they cover a whole document."""
+MOST_ZEROS = 1 << 20
+"""So many count as a hole anywhere."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -37,12 +37,19 @@ from everstep.elastic.snapshots.checksums import BLOCK_BYTES, Damaged
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.model.torch_records import read_records
 
-TORCH_DIST, TORCH_DCP, TORCH, SNAPSHOT = "torch_dist", "torch_dcp", "torch", "snapshot"
-"""The checkpoint formats. fsdp_dtensor has the files of torch_dcp, and agents write snapshots."""
+# The checkpoint formats. fsdp_dtensor has the files of torch_dcp, and agents write snapshots.
+TORCH_DIST = "torch_dist"
+TORCH_DCP = "torch_dcp"
+TORCH = "torch"
+SNAPSHOT = "snapshot"
+
 MANIFEST = "integrity.json"
-COMMON_FILE, COMMON_ENTRY = "common.pt", "common_state/shard_0_1"
-"""Where a checkpoint keeps its arguments and iteration counters: a file in older Megatron versions,
-and an entry of the distributed checkpoint in newer ones."""
+
+# Where a checkpoint keeps its arguments and iteration counters: a file in older Megatron versions,
+# and an entry of the distributed checkpoint in newer ones.
+COMMON_FILE = "common.pt"
+COMMON_ENTRY = "common_state/shard_0_1"
+
 ZIP_START: Final = b"PK\x03\x04"
 
 _CHECKPOINT: Final = re.compile(r"iter_(\d+)|release")

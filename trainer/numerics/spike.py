@@ -37,16 +37,22 @@ ABOVE_LARGEST = 3.0
 """The factor by which a spike's deviation from the trend exceeds the largest known deviation."""
 NEAR = 2.0 / 3.0
 """The fraction of the spike threshold above which a loss or gradient norm is nearly a spike."""
-NEAR_LARGEST, STEPS_PER_RANK = 1.3, 64
-"""To count as nearly a spike, a value must also be above the trend by 1.3 times the deviation that
-occurs once in 64 steps."""
+
+# To count as nearly a spike, a value must also be above the trend by 1.3 times the deviation that
+# occurs once in 64 steps.
+NEAR_LARGEST = 1.3
+STEPS_PER_RANK = 64
+
 STEPS_PER_TREND = 8
 """The trend is the median of the latest values. Their number is spike.window divided by this."""
 QUIET = 1e-4
 """The lower limit of the median absolute deviation, as a fraction of the trend. The limit keeps
 rounding errors from looking like spikes."""
-LEAST, LARGEST_LOGARITHM = 1e-300, 700.0
-"""Limits for logarithms: a norm may be 0, and exp overflows above about 709."""
+
+# Limits for logarithms: a norm may be 0, and exp overflows above about 709.
+LEAST = 1e-300
+LARGEST_LOGARITHM = 700.0
+
 FIRST_VALUES = 100
 """The number of initial values from which megatron-core's spike rule learns what is normal."""
 

@@ -242,10 +242,8 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
     target: dict[str, Any] = {} if kind.target in ("slot", "node") else {"component": kind.target}
     devices: list[str] = []
     if kind.target == "slot":
-        target, devices = (
-            position._asdict(),
-            [str(job.stats.members.get(str(position))).split("#")[0]],
-        )
+        target = position._asdict()
+        devices = [str(job.stats.members.get(str(position))).split("#")[0]]
     elif kind.target in ("node", "agent"):
         target["node"] = node
         devices = [f"node{node}/{index}" for index in range(job.config.cluster.devices_per_node)]

@@ -22,9 +22,10 @@ from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.views.status import status_now
 
-LEAD_STEPS, LEAD_SECONDS = 3, 3.0
-"""The delay before several ranks start profiling, so that all of them get the request in time to
-start at the same step."""
+# The delay before several ranks start profiling, so that all of them get the request in time to
+# start at the same step.
+LEAD_STEPS = 3
+LEAD_SECONDS = 3.0
 
 
 PROGRESS_SECONDS = 5.0
@@ -71,7 +72,8 @@ class ProfileProgress:
     def ask(self, request: ProfileRequested) -> None:
         """Send the profile request, and wait until each chosen rank has a trace or has failed."""
 
-        self._request, self._job.listener = request, self._listen
+        self._request = request
+        self._job.listener = self._listen
         steps = counted(request.steps, step_noun(self._loop))
         what = f"{steps} of {counted(len(request.ranks), 'rank')}"
         typer.echo(f"Asking job {self._job.config.job} for a trace of {what}.", err=True)

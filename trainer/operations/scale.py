@@ -82,7 +82,8 @@ class ScaleProgress:
             case ScaledEntry():
                 typer.echo(describe(entry))
                 if entry.replicas == wanted:
-                    self.code, self.free = ExitCode.COMPLETED, list(entry.free)
+                    self.code = ExitCode.COMPLETED
+                    self.free = list(entry.free)
             case QuiesceEntry():
                 typer.echo(entry.reason)
             case (
@@ -96,7 +97,8 @@ class ScaleProgress:
 
     def _accepted(self) -> None:
 
-        self._is_accepted, wanted = True, self.request.replicas
+        self._is_accepted = True
+        wanted = self.request.replicas
         typer.echo(size_asked(wanted, self.request.reason))
         for line in _consequences(self.config, wanted, self.adds_agents) if wanted else ():
             typer.echo(line)
@@ -147,7 +149,9 @@ def _consequences(config: RunConfig, replicas: int, adds_agents: bool) -> Iterat
 def scale_through_directory(run_dir: Path, progress: ScaleProgress) -> None:
     """Send a scale request through a job's run directory, and follow its progress."""
     job = RunningJob(run_dir)
-    stats, progress.config, job.listener = job.stats, job.config, progress.listen
+    stats = job.stats
+    progress.config = job.config
+    job.listener = progress.listen
     is_launched = (run_dir / LOCK).exists()
     progress.adds_agents = not is_launched and not (run_dir / "allocations").exists()
     job.request(progress.request)

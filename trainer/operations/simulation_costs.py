@@ -87,7 +87,8 @@ def _measure(run_dir: Path) -> dict[str, float]:
             recovery, plan, step, is_in_place=plan.generation in in_place
         ):
             measured[name].append(seconds)
-    measured["step"], measured["restart"] = [step], [seconds - step for seconds in starts]
+    measured["step"] = [step]
+    measured["restart"] = [seconds - step for seconds in starts]
     return {name: max(0.0, fmean(values)) for name, values in measured.items() if values}
 
 

@@ -225,7 +225,8 @@ def _with_own_check(row: Row, run: Run) -> Row:
         row.recovery_checked = checks[-1].outcome
         # No GPU was faulty here, so a suspect old result is a mismatch too.
         if row.recovery_checked in (Outcome.MISMATCH, Outcome.OLD_RESULT_SUSPECT):
-            row.result, row.details = Result.DIFFERS, f"Its own check failed: {checks[-1].reason}."
+            row.result = Result.DIFFERS
+            row.details = f"Its own check failed: {checks[-1].reason}."
     return row
 
 

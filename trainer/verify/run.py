@@ -62,7 +62,8 @@ class Run:
         seconds = {}
         reached = failed_at
         for phase, end in ends.items():
-            seconds[phase], reached = max(0.0, end - reached), max(reached, end)
+            seconds[phase] = max(0.0, end - reached)
+            reached = max(reached, end)
         return seconds
 
 

@@ -253,7 +253,8 @@ class _Panel:
             case UpdateAppliedEntry():
                 self._steps = entry.settings.get("train.steps", self._steps)
             case SnapshotIntervalEntry():
-                self._snapshot_interval, self._interval_cause = entry.steps, entry.cause
+                self._snapshot_interval = entry.steps
+                self._interval_cause = entry.cause
             case SnapshotCostEntry():
                 self._why_no_snapshots = None
             case NoSnapshotsEntry():

@@ -179,7 +179,9 @@ class _Run:
             return
         self.rates.add(number, line["tokens"] / seconds)
         # Steps that an older version wrote lack the GPUs and FLOPs, so they are summed separately.
-        gpus, peak = key = line["gpus"], line["peak_flops"]
+        gpus = line["gpus"]
+        peak = line["peak_flops"]
+        key = gpus, peak
         if key not in self.sums:
             self.sums[key] = defaultdict(float, gpus=gpus, peak_flops=peak)
         total = self.sums[key]

@@ -163,7 +163,8 @@ class HuggingFace(WeightSource):
                 if own.startswith("lm_head") and not model.untie_embeddings_and_output_weights:
                     files.unread[key] = "the model's output layer is tied to its embedding"
                 else:
-                    self.shapes[own], self._places[own] = tuple(stored.get_shape()), (path, key)
+                    self.shapes[own] = tuple(stored.get_shape())
+                    self._places[own] = (path, key)
                     self.dtypes[own] = _DTYPES[dtype]
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:

@@ -120,9 +120,11 @@ class Megatron(WeightSource):
             if re.match(rf"{_LAYERS}\D", name):
                 for layer in range(size[0]):
                     own = name.replace(_LAYERS, f"{_LAYERS}{layer}.")
-                    self.shapes[own], self._keys[own] = size[1:], (key, (layer,))
+                    self.shapes[own] = size[1:]
+                    self._keys[own] = (key, (layer,))
             else:
-                self.shapes[name], self._keys[name] = size, (key, ())
+                self.shapes[name] = size
+                self._keys[name] = (key, ())
 
     def cuts(self, spec: TensorSpec, whole: Tensor) -> Iterable[Cut]:
         """Map a model tensor to its checkpoint tensor, allowing for other vocabulary padding."""

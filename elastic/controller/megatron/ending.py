@@ -294,7 +294,8 @@ class MegatronEnding:
         if is_unsaved and job.ending is not None:
             if not self._states.takes_snapshots:
                 return self.finish(State(ended.step))
-            self._ended, self._cannot_save = None, failure or "the script saved none"
+            self._ended = None
+            self._cannot_save = failure or "the script saved none"
             return []
         if not ended.is_early and (job.ending is None or job.ending.outcome not in FINAL_OUTCOMES):
             if steps < job.shape.steps:

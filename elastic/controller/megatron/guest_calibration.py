@@ -109,7 +109,9 @@ class GuestCalibration:
             self._uncorrected = None
             self._set_slowdown(1.0)
         self._seconds.clear()
-        self._newest_step, self._finding, self._lengths = -1, "", {}
+        self._newest_step = -1
+        self._finding = ""
+        self._lengths = {}
         assert plan.snapshots is not None
         snapshots = replace(
             plan.snapshots, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds

@@ -39,5 +39,6 @@ class MemoryReadings:
     def hand_to(self, plan: Plan) -> Plan:
         """Return the next `plan` with what is known so far, and start over with its readings."""
         assert plan.snapshots is not None
-        self._fullest, memory = None, rules_of(self._job.shape).memory
+        memory = rules_of(self._job.shape).memory
+        self._fullest = None
         return replace(plan, snapshots=replace(plan.snapshots, memory=memory))

@@ -58,7 +58,8 @@ class RanksKept:
         seconds = {"leave": max((rank.leave_seconds for rank in self._started), default=0.0)}
         began = self._planned_at
         for stage, at in (*self._ended_at.items(), ("first_step", self._first_step_at)):
-            seconds[str(stage)], began = max(0.0, at - began), max(at, began)
+            seconds[str(stage)] = max(0.0, at - began)
+            began = max(at, began)
         return RanksKeptEntry(
             generation=self._plan.generation,
             ranks=len(self._plan.placement),

@@ -90,7 +90,8 @@ class RecoveryChecks:
             return []
         self._reported_in = generation = checked.generation
         if own.stops_ranks:
-            self._stopped_in, self._second_step = generation, checked.second_step
+            self._stopped_in = generation
+            self._second_step = checked.second_step
         if own.outcome in _SETTLED and self._job.plan is not None:
             self._checked_changes |= _changes(self._job.plan)
         if any(it.kind is not RecoveryKind.IN_PLACE for it in others):
@@ -110,7 +111,8 @@ class RecoveryChecks:
     def follow_command(self, command: Update | None) -> None:
         """Check every kind again once `everstep update` has changed the script or its flags."""
         if command != self._command:
-            self._command, self._checked_changes = command, set()
+            self._command = command
+            self._checked_changes = set()
             self._verdicts = {k: it for k, it in self._verdicts.items() if self.why_not(k)}
 
     def choose(

@@ -241,7 +241,8 @@ class RestartsJob(Job):
             return self._await_devices(len(situation.workers), now)
         self._replacements = Replacements(self)
         self._failure = ""
-        self._finished, self._silent = set(), set()
+        self._finished = set()
+        self._silent = set()
         self.policy.record_plan()
         return self._publish(replace(plan, reason=self._describe(plan)), now)
 

@@ -104,12 +104,14 @@ class Rollbacks:
             self._want(_Wanted(anomaly, cause, anomaly.step, anomaly.sound_before, margin))
 
     def _want(self, wanted: _Wanted) -> None:
-        self._wanted, self._states.rollback = wanted, (wanted.before, wanted.cause)
+        self._wanted = wanted
+        self._states.rollback = (wanted.before, wanted.cause)
 
     def rule_out(self, step: int, cause: str) -> None:
         """Keep the next plan from loading `step` or a later one. A request waits for its turn."""
         earlier = self._states.rollback if self._wanted is None else None
-        self._wanted, self._states.rollback = None, min(earlier or (step, cause), (step, cause))
+        self._wanted = None
+        self._states.rollback = min(earlier or (step, cause), (step, cause))
 
     def abandon(self, first: int, last: int, cause: str) -> list[Effect]:
         """Rule out these steps for good, even if Megatron's tracker names one of them."""

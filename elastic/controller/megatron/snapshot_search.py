@@ -150,7 +150,8 @@ class SnapshotSearch:
 
         Those stay in --save until the ranks have loaded another state.
         """
-        job, (generation, corrupt_since) = self._job, self._rolled_back
+        job = self._job
+        generation, corrupt_since = self._rolled_back
         plan = job.plan if not job.has_trained else None
         return (
             (job.ran < generation and step >= corrupt_since)
@@ -196,7 +197,8 @@ class SnapshotSearch:
         if not absent:
             return None
         if self._noted_in != job.generation:
-            self._noted_in, step = job.generation, self._states.committed
+            self._noted_in = job.generation
+            step = self._states.committed
             # Storage that has held up the look may have held up the nodes too.
             self._noted_after = job.quiescence.waited(now)
             return [SnapshotAwaitedEntry(step=step, nodes=sorted(absent), seconds=seconds)]

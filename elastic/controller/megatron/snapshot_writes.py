@@ -83,7 +83,9 @@ class SnapshotWrites:
         if order == self._failed and now < self._retry_at:
             return []
         self._first_tried.setdefault(state.snapshot, now)
-        self._order, self._awaited, self.problem = order, set(writers) - {NO_NODE}, ""
+        self._order = order
+        self._awaited = set(writers) - {NO_NODE}
+        self.problem = ""
         self._deadline = now + self._timeout_seconds
         return [Send(order)] if self._awaited else self.check(self._holding, now)
 
@@ -128,11 +130,13 @@ class SnapshotWrites:
             waited = duration(self._timeout_seconds)
             self.problem = f"node{min(self._awaited)} has not written its shards after {waited}"
         self._order = None
-        (generation, step), folder = order.snapshot, order.folder
+        generation, step = order.snapshot
+        folder = order.folder
         if self.problem:
             tried = now - self._first_tried[order.snapshot]
             pause = min(max(tried, SHORTEST_PAUSE_SECONDS), LONGEST_PAUSE_SECONDS)
-            self._failed, self._retry_at = order, now + pause
+            self._failed = order
+            self._retry_at = now + pause
             return [
                 SnapshotNotWrittenEntry(
                     generation=generation, step=step, folder=folder, reason=self.problem

@@ -149,7 +149,8 @@ class MegatronStates:
                 )
             )
         if report.buffers:
-            self._why_off, self._is_memory_short = "", report.buffers < SLOTS
+            self._why_off = ""
+            self._is_memory_short = report.buffers < SLOTS
             effects.append(
                 SnapshotCostEntry(
                     generation=generation,
@@ -171,10 +172,12 @@ class MegatronStates:
                 self.writes.written.add(SnapshotId(written.generation, written.step))
         for off in journaled.of(NoSnapshotsEntry):
             if off.generation >= min(plans) and not self.own_files.explain(off):
-                self._why_off, self._off_in = off.reason, off.generation
+                self._why_off = off.reason
+                self._off_in = off.generation
         for cost in journaled.of(SnapshotCostEntry):
             if cost.generation > self._off_in:
-                self._why_off, self._is_memory_short = "", cost.buffers < SLOTS
+                self._why_off = ""
+                self._is_memory_short = cost.buffers < SLOTS
             # The next report is news even if it says that every step has a snapshot.
             self._spacing = {cost.generation: None}
 

@@ -90,7 +90,8 @@ class Terminations:
         if plan is None or not job.saves.is_on or not (job.members.draining or job.ending):
             return []
         if self._judged != (known := (plan.generation, job.members.changes)):
-            self._judged, self._is_critical = known, self._needs_them(plan, now)
+            self._is_critical = self._needs_them(plan, now)
+            self._judged = known
         if self._is_critical and self._stopped_plan != plan.generation and not self._is_ending():
             if request := self._requests.hurry(self.reason, now):
                 return request + self.check(now)

@@ -40,7 +40,8 @@ def peak_activations(load: Load, stages: int, chunks: int, schedule: Schedule) -
 
 def _kept(load: Load, stages: int, chunks: int, schedule: Schedule, in_flight: int) -> float:
     """Return the peak of a rank whose forward passes are `in_flight` ahead of the backward ones."""
-    layers, (swiglu, whole) = load.layers / chunks, schedule.recomputed
+    layers = load.layers / chunks
+    swiglu, whole = schedule.recomputed
     of_layer = load.kept / load.layers - swiglu * load.swiglu
     counts = (min(layers, max(0, whole - chunk * layers)) for chunk in range(chunks))
     of_chunks = [count * load.layer_input + (layers - count) * of_layer for count in counts]

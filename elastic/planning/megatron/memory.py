@@ -285,7 +285,8 @@ def guest_peak(
 
 def _whole_at_rest(shape: JobShape, whole: int, guests: int) -> float:
     """Return all that a full replica's GPU holds between two steps."""
-    profile, (weights, for_training) = _profile(shape), _whole_state(shape, whole, guests)
+    profile = _profile(shape)
+    weights, for_training = _whole_state(shape, whole, guests)
     state = weights + profile.trained * for_training + profile.other_state
     return profile.outside + _link_bytes(guests) + state
 

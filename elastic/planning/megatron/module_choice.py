@@ -91,7 +91,8 @@ def least_throughput(shape: JobShape, ranks: Collection[int]) -> float:
 
     The bound assumes that, without failures, the encoders are as busy as the language model.
     """
-    counts, (language, *encoders) = _counts(shape, ranks), _language_first(shape)
+    counts = _counts(shape, ranks)
+    language, *encoders = _language_first(shape)
     bridges = (
         _bridge(encoder, language, counts[encoder], counts[language]) for encoder in encoders
     )

@@ -31,5 +31,6 @@ def has_room_to_repeat(shape: JobShape, plan: Plan, earlier: Deferral, step: int
     if profile is None or earlier.at(step).caught_up <= plan.snapshots.caught_up:
         return True
     repeats = repeating(replace(plan, resume_step=step), earlier, step)
-    (total, usual, _), (_, peak, _) = allocations(shape, plan), allocations(shape, repeats)
+    total, usual, _ = allocations(shape, plan)
+    _, peak, _ = allocations(shape, repeats)
     return peak <= max(usual, total - (profile.total - profile.usable))

@@ -267,7 +267,8 @@ def _guest_counts(total: int, world: Runner, guests: Sequence[Runner]) -> list[i
     # Guests of one size reach each count at the same time, but not all of them need to reach it.
     for index, guest in reversed(list(enumerate(guests))):
         if (spared := guest.streams * (counts[index] - fewer[guest])) <= surplus:
-            counts[index], surplus = fewer[guest], surplus - spared
+            counts[index] = fewer[guest]
+            surplus = surplus - spared
     return counts
 
 

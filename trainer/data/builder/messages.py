@@ -119,12 +119,15 @@ def _message(turn: object, number: int, template: str) -> Message:
     calls = decoded(message.pop("tool_calls", None), f"the 'tool_calls' of message {number}")
     functions = message.get("function_call")
     if role.strip().lower() == "function_call":
-        role, content, functions = "assistant", None, content
+        functions = content
+        content = None
+        role = "assistant"
     if functions and not calls:
         functions = decoded(functions, f"the function call of message {number}")
         calls = [{"type": "function", "function": function} for function in _listed(functions)]
     if calls:
-        message["tool_calls"], content = _listed(calls), content or ""
+        message["tool_calls"] = _listed(calls)
+        content = content or ""
     if (weight := message.get("weight", 1)) not in (0, 1, "0", "1"):
         raise InvalidChat(f"the 'weight' of message {number} must be 0 or 1, but is {weight!r:.80}")
     return message | {

@@ -201,7 +201,8 @@ class Ranks:
         content = read_limited(path, MOST_INDEX_BYTES).removeprefix(codecs.BOM_UTF8)
         lines = (line.split() for line in content.splitlines() if line)
         ranks = {base64.b64decode(token, validate=True): int(rank) for token, rank in lines}
-        self.ranks, last = ranks, max(ranks.values())
+        self.ranks = ranks
+        last = max(ranks.values())
         end, words = PUBLISHED.get(len(ranks), (last, WORDS))
         if end in ranks.values():
             end = last + 1

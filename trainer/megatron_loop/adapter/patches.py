@@ -152,7 +152,8 @@ class Patch:
                 return new_call(function, names, given, named, inner)()
             # Layers are called too often to look for the script's assignments.
             follows = not (self._is_method or (self.is_helper and self._was_called))
-            self._was_called, self._is_idle = True, not (self._inner or self._outer)
+            self._was_called = True
+            self._is_idle = not (self._inner or self._outer)
             if follows:
                 self._on_call()
             running.function = function

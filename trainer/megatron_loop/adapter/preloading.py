@@ -170,7 +170,8 @@ class _Recorder:
             yield
         finally:
             self._first_path += Counter(sys.path) - Counter(path)
-            self._environment, self._libraries = dict(os.environ), _Libraries()
+            self._environment = dict(os.environ)
+            self._libraries = _Libraries()
         if is_scripts and module in sys.modules:
             self.seen.append(made)
             self._packages.add(package)
@@ -212,7 +213,8 @@ class _Libraries:
         return False
 
     def _is_changed(self, name: str, module: object) -> bool:
-        (known, before), now = self._modules[name], _contents(module).values()
+        known, before = self._modules[name]
+        now = _contents(module).values()
         if module is not known or len(now) < len(before):
             return True
         if len(now) == len(before) and all(map(is_, before, now)):

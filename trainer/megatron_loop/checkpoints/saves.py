@@ -40,8 +40,10 @@ from everstep.trainer.megatron_loop.state.save_writer import SaveWriter, refresh
 from everstep.trainer.megatron_loop.votes.votes import Votes
 from everstep.trainer.megatron_loop.watch.watch import Watch
 
-FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 1.0, 60.0
-"""The time between two attempts at a last save, which doubles."""
+# The time between two attempts at a last save, which doubles.
+FIRST_PAUSE_SECONDS = 1.0
+LONGEST_PAUSE_SECONDS = 60.0
+
 TIDYING_SECONDS: Final = 30.0
 """How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
 MOST_REASON_CHARACTERS: Final = 500
@@ -191,7 +193,8 @@ class Saves:
             self._reporting.submit(self._report_checkpoint, step, blocked, self._is_in_spike())
         newest = max(self.unfinalized, default=-1) + 1
         self.unsaved = {iteration for iteration in self.unsaved if iteration > newest}
-        self.unfinalized, self.blocked_seconds = [], {}
+        self.unfinalized = []
+        self.blocked_seconds = {}
 
     def wait_for_reports(self) -> None:
         """Return once the controller has been sent all finalized checkpoints."""

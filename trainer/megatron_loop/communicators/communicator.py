@@ -104,7 +104,8 @@ class Communicator:
 
     def serve(self, purpose: str, request: backends.Request) -> None:
         """Become the backend of a new process group."""
-        self.purpose, self._store.target = purpose, request.store
+        self.purpose = purpose
+        self._store.target = request.store
         backends.set_timeout(self.backend, request.options._timeout)
 
     @property

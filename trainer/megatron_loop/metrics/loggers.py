@@ -129,7 +129,8 @@ class Loggers:
             # There is no local event file if the directory is a URL.
             path = max(Path(writer.log_dir).absolute().glob(own), key=_numbers_in, default=None)
             if record and path:
-                self._event_file, self._event_bytes = path, path.stat().st_size
+                self._event_bytes = path.stat().st_size
+                self._event_file = path
                 around(writer.file_writer, "add_event", add_event)
                 record.note(event_file=str(path))
         # After one failed write, the writer raises in every call, which would end training.
@@ -151,7 +152,9 @@ class Loggers:
             # W&B ignores steps in its shared mode.
             if run.settings.mode in ("disabled", "shared"):
                 return run
-            self._wandb, self._run, self._first_missing = wandb, run, run.step
+            self._first_missing = run.step
+            self._run = run
+            self._wandb = wandb
             # `wandb.init` has just replaced `wandb.log` with the run's method.
             around(wandb, "log", self._log)
             for name in ("log", "finish") if self._interruption else ():

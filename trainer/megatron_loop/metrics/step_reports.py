@@ -226,7 +226,8 @@ class StepReports:
         for step, (metrics, reading) in _NEWS.decode(news).items():
             if self.newest is None or step > self.newest.point.step:
                 self._received[step] = metrics, reading
-                self.newest, self.spike_since = reading, metrics.spike_since
+                self.newest = reading
+                self.spike_since = metrics.spike_since
 
     def wait_for_gpu(self) -> None:
         """Wait until the background thread has stopped using the GPU."""
@@ -248,7 +249,8 @@ class StepReports:
         awaited = self._assignment.reports_for_all
         reported = []
         for step in [step for step in self._received if step <= committed]:
-            (metrics, reading), waiting = self._received.pop(step), self._waiting.pop(step, None)
+            metrics, reading = self._received.pop(step)
+            waiting = self._waiting.pop(step, None)
             if waiting is not None:
                 done = replace(waiting.result(), step_metrics=metrics, awaited=awaited)
                 is_own = (step, done.generation) == (committed, self._assignment.plan.generation)
@@ -264,7 +266,8 @@ class StepReports:
     def report_trained(self) -> None:
         """Report the newest step that all ranks have vouched for, unless it is committed."""
         if (step := max(self._received, default=-1)) in self._waiting:
-            done, (metrics, _) = self._waiting[step].result(), self._received[step]
+            done = self._waiting[step].result()
+            metrics, _ = self._received[step]
             times = done.started_at, done.at, self._committed_at
             first = min(self._received)
             result = self._received[first][0].as_result(first)

@@ -621,7 +621,8 @@ class Steps:
     def _count_vote(self) -> frozenset[str]:
         if self._vote is None:
             return frozenset()
-        (words, news, _), self._vote = self._vote.result(), None
+        words, news, _ = self._vote.result()
+        self._vote = None
         self._receive_metrics(news)
         if (committed := self._schedule.count(words)) is not None:
             self._report(committed)

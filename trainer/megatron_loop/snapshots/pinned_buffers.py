@@ -54,7 +54,8 @@ class PinnedBuffers(Buffers):
     def unmap(self, memory: mmap.mmap) -> None:
         with self._lock:
             self.pause_pinning()
-            self._was_refused, pinned = False, self._pinned.pop(memory)
+            pinned = self._pinned.pop(memory)
+            self._was_refused = False
         address = _address(memory)
         for start in range(0, pinned, PIECE_BYTES):
             torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(address + start))

@@ -19,8 +19,9 @@ from everstep.trainer.megatron_loop.votes.votes import Votes
 
 LATE_STEPS: Final = 2
 """The number of steps by which the detection of a spike may lag behind its first step."""
-FREEING_SECONDS, POLL_SECONDS = 60.0, 0.1
-"""The time that the agents get to free a released snapshot, and how often that is checked."""
+FREEING_SECONDS = 60.0
+"""The time that the agents get to free a released snapshot."""
+POLL_SECONDS = 0.1
 
 
 class HostMemoryShort(RuntimeError):

@@ -38,8 +38,11 @@ from everstep.trainer.megatron_loop.watch.watch import Watch
 
 NO_SNAPSHOTS = "no snapshots"
 NO_OLDER = "no older snapshots"
-COST, STEP_SECONDS = "cost ", "step seconds "
-"""The starts of the words in which ranks say what a snapshot costs, and how long a step takes."""
+
+# The starts of the words in which ranks say what a snapshot costs, and how long a step takes.
+COST = "cost "
+STEP_SECONDS = "step seconds "
+
 BUFFERS = "buffers "
 """The start of the word in which a node says that fewer buffers fit than at the plan's start."""
 
@@ -192,7 +195,8 @@ class SnapshotSchedule:
     def _use_slots(self, slots: int) -> None:
         self._commits.most_slots = self._pace.slots = slots or SLOTS
         if not slots:
-            self._lacks_memory_since, problem = self._done(), self._memory.problem
+            self._lacks_memory_since = self._done()
+            problem = self._memory.problem
             self.rule_out(problem or "another node lacks host memory", reports=bool(problem))
             if self._snapshots is not None:
                 self._snapshots.are_on = False

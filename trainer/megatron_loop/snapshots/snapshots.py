@@ -270,6 +270,7 @@ class Snapshots:
         try:
             return self._sent[step].done() and self._sent[step].result() is None
         except StateUnsupported as error:
+            # One statement, because another thread reads them together.
             self.problem, self.lacks_memory = str(error), isinstance(error, _NoRoom)
             return False
 

@@ -23,8 +23,10 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 )
 from everstep.trainer.model.megatron_checkpoints import looks_whole, stored_at
 
-SAVED, UNTRACKED, LOST = "saved", "untracked", "lost"
-"""What a save that raised has left: a checkpoint, one that the tracker does not name, or none."""
+# What a save that raised has left: a checkpoint, one that the tracker does not name, or none.
+SAVED = "saved"
+UNTRACKED = "untracked"
+LOST = "lost"
 
 
 class TrackerWriteError(OSError):

@@ -130,7 +130,8 @@ class Votes:
         else:
             encoded = self._vote_on_node(vote, ballot, self._node)
         result = msgspec.msgpack.decode(encoded, type=Result)
-        self._vote_before, self.peak_memory = vote, result.peak_memory
+        self._vote_before = vote
+        self.peak_memory = result.peak_memory
         return result
 
     def _vote_on_node(self, vote: str, ballot: _Ballot, node: Node) -> bytes:

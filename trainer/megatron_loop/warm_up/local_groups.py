@@ -87,7 +87,8 @@ class Peers:
     def _create_group(self, call: Call) -> Any:
         if not dist.is_initialized():
             self._unread = deque(self._from_rank_0)
-        wanted, call.arguments["backend"] = call.arguments["backend"], _BACKEND
+        wanted = call.arguments["backend"]
+        call.arguments["backend"] = _BACKEND
         group, store = call()
         if isinstance(group, LocalGroup):
             # Megatron chooses its code by a group's backend.

@@ -31,7 +31,8 @@ class CollectiveTimer:
         self.longest_timeout = max((group.seconds for group in groups), default=0.0)
         marked = [group for group in groups if group.has_expired]
         if has_moved or self._since is None:
-            self._since, self._marked_before = now, {group.name for group in marked}
+            self._since = now
+            self._marked_before = {group.name for group in marked}
         if expired := [group.seconds for group in marked if group.name not in self._marked_before]:
             return min(expired)
         return self.longest_timeout if now - self._since > self.longest_timeout else 0.0

@@ -35,7 +35,9 @@ class OwnTime:
 
         The number of calls in the previous step determines how far apart the timed calls are.
         """
-        self._samples, self._stride, self._calls = [], max(1, self._calls // SAMPLES), 0
+        self._samples = []
+        self._stride = max(1, self._calls // SAMPLES)
+        self._calls = 0
 
     def timed(self, work: Callable[[], Any], amount: int) -> Any:
         """Run `work`, and time it per unit of `amount` if it is among this step's chosen calls."""

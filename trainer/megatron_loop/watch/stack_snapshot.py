@@ -113,7 +113,8 @@ class Locator:
         frames = [frame for frame in training_frames() if not _PYTHON.match(frame)]
         shown = [frame for frame in frames if not _PLUMBING.search(frame)] or frames
         if not has_lasted:
-            self._drained, self._host_work = None, HostWork()
+            self._drained = None
+            self._host_work = HostWork()
         now = time.monotonic()
         begun = status.collectives_begun()
         is_in_collective = any(map(_IN_COLLECTIVE.search, frames))

@@ -177,6 +177,7 @@ class Watch:
         self.interruption = Interruption()
         self.is_after_training = False
         self._stand_in: Callable[[], None] | None = None
+        # One statement, because another thread reads them together.
         self._assignment, self._log.identity = assignment, identity_of(assignment)
         self._faults.follow(gpu, assignment)
         self._waits = Waits(self._log.read, self._step_returned)
@@ -239,6 +240,7 @@ class Watch:
         if ends_guests_step:
             self._faults.fire(FaultPhase.OPTIMIZER, self.step)
         if step is not None:
+            # One statement, because another thread reads them together.
             self.step, self._next_step, self._steps_begun = step, step + 1, self._steps_begun + 1
             self._locator.stream = current_stream()
             # Megatron may have lowered the timeouts, which the next long wait reads again.
@@ -339,7 +341,8 @@ class Watch:
         assignment = self._assignment
         # Once a recovery has begun, its aborts cause such errors.
         if not (self._has_nccl_failed or self.interruption.has_come) and (names := failed_groups()):
-            self._has_nccl_failed, detail = True, f"NCCL reported an error in {names[0]}"
+            self._has_nccl_failed = True
+            detail = f"NCCL reported an error in {names[0]}"
             self._link.send(
                 ConnectionLost(
                     assignment.plan.generation, assignment.spec.member, detail, ErrorCause.NCCL

@@ -17,8 +17,10 @@ from everstep.health.classify import CRASH_SIGNALS
 from everstep.health.error_causes import OF_BACKEND, OF_DEVICE, OF_PEER_MEMORY, cause_in
 from everstep.health.formatting import gist
 
-READ_BYTES, READ_LINES = 1 << 17, 600
-"""How far back an error may be. After an abort, the stacks of all threads follow it."""
+# How far back an error may be. After an abort, the stacks of all threads follow it.
+READ_BYTES = 1 << 17
+READ_LINES = 600
+
 _RANK: Final = re.compile(r"^\[rank\d+\]: ?")
 _EXCEPTION: Final = re.compile(
     r"[\w.]*(Error|Exception)(:|$)|\s*what\(\):|.*Aborting process on rank \d+ due to"

@@ -289,7 +289,8 @@ class Supervisor:
             self._decide(*messages)
 
     def _rank_ended(self, rank: Child) -> None:
-        self._rank, code = None, rank.join()
+        code = rank.join()
+        self._rank = None
         if code == PRELOAD_UNFIT and self._may_preload and not rank.is_killed:
             self._may_preload = False
             if self._is_running:
@@ -372,7 +373,8 @@ class Supervisor:
 
     def _assign(self) -> None:
         """Give the assignment to the resting process, or else to the standby."""
-        self._is_rank_beating, self._output_begins = False, end_of_output()
+        self._output_begins = end_of_output()
+        self._is_rank_beating = False
         health = self._spec.health
         self._stand_in = StandIn(health.heartbeat_seconds, health.heartbeat_timeout_seconds)
         if self._has_hooks:

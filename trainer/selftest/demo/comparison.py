@@ -16,8 +16,10 @@ from everstep.trainer.selftest.commands import EverstepRun
 
 ROUNDING = 1e-4
 """The largest difference of a loss that another order of float32 additions explains."""
-FULL, REDUCED = (2, 2), (2, 1)
-"""The TP degrees of the two replicas."""
+
+# The TP degrees of the two replicas.
+FULL = (2, 2)
+REDUCED = (2, 1)
 
 
 class Event(StrEnum):

@@ -35,8 +35,12 @@ from everstep.trainer.selftest.offspring import no_offspring
 
 EXAMPLE = Path(__file__).with_name("example")
 OLDEST_MEGATRON = "0.21"
-RUN, REFERENCE, FILES = "demo", "demo-reference", "megatron-demo"
-"""The run directories with and without failures, and the directory of the script and its logs."""
+
+# The run directories with and without failures, and the directory of the script and its logs.
+RUN = "demo"
+REFERENCE = "demo-reference"
+FILES = "megatron-demo"
+
 MODULES = {"torchrun": "torch.distributed.run", "everstep": "everstep"}
 SETTINGS = (
     # For so small a model, everstep would find it faster to drop the replica.

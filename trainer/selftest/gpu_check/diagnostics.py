@@ -26,8 +26,10 @@ PACKAGES = re.compile(
 SETTINGS = ("CUDA_", "CUBLAS_", "CUDNN_", "NCCL_", "GLOO_", "TORCH_", "PYTORCH_", "NVTE_", "OMP_")
 """The prefixes of the environment variables that are reported."""
 LOGS = ("log", "*.log", "journal.jsonl", "verify.json")
-LOG_BYTES, MOST_LOGS = 16_000, 40
-"""Even if every check fails, the file must stay small enough to attach."""
+
+# Even if every check fails, the file must stay small enough to attach.
+LOG_BYTES = 16_000
+MOST_LOGS = 40
 
 
 def versions() -> dict[str, str | None]:

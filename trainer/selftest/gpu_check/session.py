@@ -14,8 +14,9 @@ from everstep.elastic.agent.spawn import ForkServer
 from everstep.trainer.selftest.commands import RunError
 from everstep.trainer.selftest.ranks import RankMain, run_forked
 
-MOST_SECONDS, MOST_EMULATED_SECONDS = 180.0, 600.0
-"""The timeout of one program. Emulated GPUs may share two cores with each other and with tests."""
+# The timeout of one program. Emulated GPUs may share two cores with each other and with tests.
+MOST_SECONDS = 180.0
+MOST_EMULATED_SECONDS = 600.0
 
 
 class CheckRefused(Exception):

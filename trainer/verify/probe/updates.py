@@ -53,7 +53,9 @@ class Updates:
         """The `id` of the first optimizer that was called, whose updates count as the steps. A
         reference would keep the model alive through a recovery in place."""
         self._update: records.Update | None = None
-        self._built_at, self._step, self._first = 0.0, -1, 0
+        self._built_at = 0.0
+        self._step = -1
+        self._first = 0
         self._rank = 0
         self._world_size = 1
         self._peak_bytes = 0

@@ -94,7 +94,8 @@ class FailurePolicy:
             effects.append(Send(self.record))
         if self.record.bans != self._journaled:
             effects.append(BansEntry(bans=self.record.bans))
-        self._stored, self._journaled = self.record, self.record.bans
+        self._stored = self.record
+        self._journaled = self.record.bans
         return effects
 
     # Failed plans.

@@ -41,7 +41,8 @@ class Restrictions:
         # The choice takes a tenth of a second on 16,384 GPUs, and a waiting job asks at every tick.
         known = bans, job.shape, job.members.changes, job.members.starting()
         if known != self._chosen_for:
-            self._chosen_for, self._spared = known, self._choose(situation, suspects)
+            self._spared = self._choose(situation, suspects)
+            self._chosen_for = known
         if any(ban.source is Source.WRONG_RESULTS and ban not in self._spared for ban in suspects):
             situation = replace(situation, guests_paused=SUSPECTS_TRAIN)
         avoided = banned_gpus(self._spared)

@@ -65,7 +65,8 @@ class BridgeLoop(TrainingLoop):
     def save(self) -> None:
         from megatron.bridge.training import train
 
-        given, (model, scheduler, named) = self._train_arguments, self._save_arguments()
+        given = self._train_arguments
+        model, scheduler, named = self._save_arguments()
         train.save_checkpoint_and_time(
             self._bridge.state,
             model,
@@ -126,7 +127,8 @@ class BridgeLoop(TrainingLoop):
     def _log_step(self) -> None:
         """Log the last step. Later hooks call this, as Bridge counts FLOPs after `train_step`."""
         if self._uncounted is not None:
-            (step, logged, before), self._uncounted = self._uncounted, None
+            step, logged, before = self._uncounted
+            self._uncounted = None
             counters = self._bridge.counters()
             length = self._bridge.seq_length()
             # The step may have deferred some of its batch, or caught up.

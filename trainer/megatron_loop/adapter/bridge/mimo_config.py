@@ -27,7 +27,8 @@ def language_parts(config: Any) -> tuple[Any, Any]:
 
 def flags_of(config: Any) -> dict[str, Any]:
     """Return the flags that no field of the same name holds."""
-    (_, sizes), given = language_parts(config), config.model.language_model_spec.params
+    _, sizes = language_parts(config)
+    given = config.model.language_model_spec.params
     return {
         "world_size": config.model.megatron_mimo_parallelism_config.total_world_size,
         # Bridge's microbatch is that of all replicas together.
@@ -46,7 +47,8 @@ def build_grids(config: Any) -> None:
         # The script may join its ranks only if it sees a GPU.
         dist.init_process_group()
     config.model.finalize()
-    infra, (language, _) = config.model.build_infra(), language_parts(config)
+    infra = config.model.build_infra()
+    language, _ = language_parts(config)
     if hasattr(language, "finalize"):
         language.finalize()
     pipelines.MultiModulePipelineCommunicator(infra.module_to_grid_map, infra.topology, language)

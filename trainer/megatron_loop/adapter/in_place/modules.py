@@ -186,7 +186,8 @@ class Modules:
 
     def _record_value(self, path: str, value: Any, depth: int) -> None:
         if (kind := type(value)) is staticmethod or kind is classmethod:
-            value, kind = value.__func__, type(value.__func__)
+            value = value.__func__
+            kind = type(value)
         is_method = kind is FunctionType and "." in value.__qualname__.rpartition("<locals>.")[2]
         if is_method or id(value) in self._seen or issubclass(kind, (str, int, Enum, ModuleType)):
             return

@@ -62,7 +62,8 @@ class ScriptRuns:
             self._follow_programs()
             self._follow_threads()
             self._modules.record([*sys.modules])
-        self._settings, self._threads = Settings(), threading.enumerate()
+        self._settings = Settings()
+        self._threads = threading.enumerate()
         self._is_running = True
 
     @contextmanager

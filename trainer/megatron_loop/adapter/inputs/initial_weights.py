@@ -39,8 +39,10 @@ class InitialWeights:
         if not base or not is_same_folder(flags.load, save) or flags.pretrained_checkpoint:
             return
         corrections.made.add(corrections.NO_BASE_MODEL)
-        flags.load, flags.pretrained_checkpoint = read.folder, read.pretrained
-        flags.finetune, flags.ckpt_step = read.finetune, read.step
+        flags.load = read.folder
+        flags.pretrained_checkpoint = read.pretrained
+        flags.finetune = read.finetune
+        flags.ckpt_step = read.step
         for option in read.resets:
             name = option.removeprefix("--").replace("-", "_")
             if hasattr(flags, name):

@@ -119,7 +119,8 @@ class MimoRank:
 
         The number of microbatches is still the original one here. `Padding` adjusts it.
         """
-        self._full_rounds, communicator = named["num_microbatches"], named["p2p_communicator"]
+        self._full_rounds = named["num_microbatches"]
+        communicator = named["p2p_communicator"]
         if self._module is not self.language:
             rounds = iter(self._deliveries(self._full_rounds))
             script = named["forward_step_func"]

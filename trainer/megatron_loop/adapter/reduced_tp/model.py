@@ -111,7 +111,8 @@ class PaddedModel:
             if why := why_same_stages(args):
                 raise GuestUnfit(why)
             vars(args).update(pipeline_flags(args, stages, self._guest.chunks))
-        self._args, self._full = args, sizes_of(args)
+        self._full = sizes_of(args)
+        self._args = args
         self._own = own = padded(self._full, self._degree, len(self._guest.replicas))
         vars(args).update(flags_of(own))
         args.group_query_attention = own.query_groups != own.heads

@@ -105,7 +105,8 @@ class StepsWithGuests:
             self._listener.before_counts_summed(tokens)
             finalize(chunks, tokens, **more)
 
-        self._has_run, self._unreduced = True, list(named["model"])
+        self._has_run = True
+        self._unreduced = list(named["model"])
         # After each message between stages, Megatron would wait for all streams, and so for guests.
         # That wait only guards against a race in old versions of torch.
         with patch.multiple(

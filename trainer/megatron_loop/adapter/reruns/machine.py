@@ -142,7 +142,8 @@ def load_spike_history(counts: dict[str, int], largest: dict[str, float]) -> Non
     from megatron.core.rerun_state_machine import get_rerun_state_machine
 
     machine = get_rerun_state_machine()
-    machine.large_value_counts, machine.max_values = dict(counts), dict(largest)
+    machine.large_value_counts = dict(counts)
+    machine.max_values = dict(largest)
 
 
 def _kind_of(machine: Any) -> AnomalyKind:

@@ -84,10 +84,14 @@ class Recorder:
             return
         torch.cuda.synchronize()
         if self._has_replayed:
-            self.why_incomplete, self._passes = _IN_GRAPH, []
+            self.why_incomplete = _IN_GRAPH
+            self._passes = []
         self.trace = [each.on_host() for each in self._passes]
         self.is_random = bool(repeatability.why_model_is_random([*self._started]))
-        self._summer, self._passes, self._started, self._by_output = None, [], Counter(), {}
+        self._summer = None
+        self._passes = []
+        self._started = Counter()
+        self._by_output = {}
 
     def replay(self, call: Call) -> None:
         """Give up the trace. The first step after a recovery usually precedes the capture."""
@@ -97,7 +101,8 @@ class Recorder:
     def forward(self, call: Call) -> Any:
         if self._summer is None or torch.cuda.is_current_stream_capturing():
             return call()
-        self.why_incomplete, chunk = _why_unseen(call.arguments["config"]), call.arguments["model"]
+        self.why_incomplete = _why_unseen(call.arguments["config"])
+        chunk = call.arguments["model"]
         if self.why_incomplete:
             return call()
         microbatch = self._started[chunk] * self._size + self._own

@@ -77,7 +77,8 @@ class ExternalLoaders:
 
     def load(self, saved: dict[str, Any]) -> None:
         """Make the data loaders that are built next resume at the `saved` read positions."""
-        self._loaded, self._loaded_ranks = list(saved["positions"]), saved["ranks"]
+        self._loaded = list(saved["positions"])
+        self._loaded_ranks = saved["ranks"]
 
     def track(self, iterators: Any, *, is_external: bool) -> None:
         """Track Megatron's training, validation and test `iterators`, before their first read."""

@@ -54,7 +54,8 @@ class DealtLoader:
     def __next__(self) -> Any:
         if not self._due:
             self._rounds, due = self._next_step()
-            self._due, self._read = deque(due), Counter()
+            self._due = deque(due)
+            self._read = Counter()
         round_, replica = divmod(self._due.popleft(), self._replicas)
         self._read_up_to(round_ + 1, replica)
         # The batch may be returned again, and a script may remove entries from it.

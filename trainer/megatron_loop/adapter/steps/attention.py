@@ -106,7 +106,8 @@ class _Layer:
         tokens = math.prod(given[0].shape[:-1])
 
         def first_matmul(*operands: Any, **options: Any) -> Any:
-            linear.general_gemm, call = matmul, partial(matmul, *operands, **options)
+            linear.general_gemm = matmul
+            call = partial(matmul, *operands, **options)
             # With Userbuffers, the matmul itself communicates.
             return self._timer(call, tokens) if tokens and options.get("ub") is None else call()
 
