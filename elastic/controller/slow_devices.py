@@ -88,7 +88,7 @@ class SlowDevices:
                 )
         seconds = self._steps.setdefault(report.step, {})
         counts = report.data_seconds <= MOST_DATA_FRACTION * report.compute_seconds
-        seconds[report.member.device] = report.own_seconds * counts
+        seconds[report.member.device] = report.own_seconds if counts else 0.0
         if len(seconds) < len(self._works):
             return entries
         self._steps = {step: times for step, times in self._steps.items() if step > report.step}

@@ -257,7 +257,8 @@ def _check_storage_fault(fault: Fault) -> None:
     if target.node is not None:
         raise FaultsError(f"target: All nodes share the {target.component}. Omit the node.")
     kinds = [FaultInjection.DISK_FULL, FaultInjection.DISK_SLOW]
-    kinds += [FaultInjection.DISK_UNREADABLE] * (target.component is Component.CHECKPOINTS)
+    if target.component is Component.CHECKPOINTS:
+        kinds.append(FaultInjection.DISK_UNREADABLE)
     if fault.kind not in kinds:
         raise FaultsError(
             f"kind: The kind {fault.kind} cannot target the {target}. Use {' or '.join(kinds)}."

@@ -342,7 +342,7 @@ class JobShape:
         is_reduced = slots < self.tensor * self.replicas
         # In floating point, 0.29 * 100 is less than 29.
         left = int(self.batch_tolerance * self.global_batch_size + 1e-9)
-        return self.global_batch_size - left * is_reduced
+        return self.global_batch_size - left if is_reduced else self.global_batch_size
 
     def from_step(self, step: int) -> JobShape:
         """Return the job description for `step`, which forbids smaller batches during the ramp-up.

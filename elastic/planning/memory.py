@@ -224,15 +224,15 @@ def _excess(shape: JobShape, who: str, share: float, held: int, extra: int) -> s
     if not limit or held + extra <= limit:
         return None
     words = "all" if share == 1 else f"1/{1 / share:.0f}" if share else "none"
+    peak = f" ({held + extra} during resharding)" if extra else ""
     return (
-        f"{who} needs {held} bytes per GPU with {words} of the optimizer state"
-        + f" ({held + extra} during resharding)" * bool(extra)
-        + f", above cluster.device_memory_bytes ({limit}), so it may run out of memory"
+        f"{who} needs {held} bytes per GPU with {words} of the optimizer state{peak}, "
+        f"above cluster.device_memory_bytes ({limit}), so it may run out of memory"
     )
 
 
 def _remedy(shape: JobShape, verb: str) -> str:
-    mirrors = ", or lower train.optimizer_mirrors" * (shape.optimizer_copies > 1)
+    mirrors = ", or lower train.optimizer_mirrors" if shape.optimizer_copies > 1 else ""
     return f"{verb} cluster.spare_devices, parallel.replicas or parallel.pipeline{mirrors}"
 
 

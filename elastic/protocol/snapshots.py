@@ -178,7 +178,10 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         known = self.__struct_fields__.index("check")
         # Both copies have the same bytes, so older workers may ignore which one to read.
         ignored = self.__struct_fields__.index("reads_other_copies")
-        values = values[:ignored] + values[ignored + 1 :] * any(values[ignored + 1 :])
+        later = values[ignored + 1 :]
+        values = values[:ignored]
+        if any(later):
+            values += later
         if self.check is not None:
             values = *values[:known], self.check.digested, *values[known + 1 :]
         return values if any(values[known:]) else values[:known]

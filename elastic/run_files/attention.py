@@ -154,7 +154,10 @@ def _after_ending(status: JobStatus, now: float) -> tuple[Urgency, str]:
         "The job is unfinished, and has not been started again. "
         f"Ask {_SCHEDULER} why. If it is not queued, {_LAUNCH}."
     )
-    chores = [*_lost_hardware(status), *[_REPAIR_STORAGE] * bool(status.failed_saves), restart]
+    chores = list(_lost_hardware(status))
+    if status.failed_saves:
+        chores.append(_REPAIR_STORAGE)
+    chores.append(restart)
     return Urgency.NOW if is_overdue else Urgency.SOON, " ".join(chores)
 
 

@@ -103,7 +103,7 @@ def append_records(path: Path, records: Iterable[NodeRecord]) -> None:
             fcntl.flock(file, fcntl.LOCK_EX)
         size = file.seek(0, os.SEEK_END)
         lacks_newline = size > 0 and os.pread(file.fileno(), 1, size - 1) != b"\n"
-        file.write(b"\n" * lacks_newline + text)
+        file.write(b"\n" + text if lacks_newline else text)
 
 
 def _read(path: Path, warn: Callable[[str], None]) -> Iterator[NodeRecord]:

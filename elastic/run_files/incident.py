@@ -82,7 +82,8 @@ class Incident(msgspec.Struct, kw_only=True):
         if self.others:
             named = [on_host(*other) for other in islice(self.others.items(), NAMED_OTHERS)]
             more = len(self.others) - len(named)
-            sentences.append(f"It also hit {', '.join(named)}{f' and {more} more' * bool(more)}.")
+            rest = f" and {more} more" if more else ""
+            sentences.append(f"It also hit {', '.join(named)}{rest}.")
         if self.times > 1:
             sentences.append(f"It happened {self.times} times in a row.")
         if self.response:

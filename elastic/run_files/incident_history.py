@@ -206,7 +206,8 @@ class IncidentHistory:
                     ErrorKind.CONNECTION: "lost a connection",
                 }
                 verb = verbs.get(kind, "failed")
-                cause = f"the {program} {verb}{f' on {device}' * bool(device)}: {gist(sign.error)}"
+                on_device = f" on {device}" if device else ""
+                cause = f"the {program} {verb}{on_device}: {gist(sign.error)}"
             case CheckpointUnreadableEntry():
                 kind = ErrorKind.STORAGE
                 cause = f"{device} cannot read the checkpoint: {gist(sign.reason)}"

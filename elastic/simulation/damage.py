@@ -53,7 +53,7 @@ def changes(scenario: Scenario, failures: Sequence[Failure], size: int) -> Itera
             if affected := mask.bit_count():
                 healthy = min(size, total - start) - already_out.bit_count()
                 if fails:
-                    left = healthy - affected * bool(failure.seconds)
+                    left = healthy - affected if failure.seconds else healthy
                     yield Change(at, block, healthy, left, failure, mask)
                 else:
                     yield Change(at, block, healthy - affected, healthy, None, mask)

@@ -187,7 +187,8 @@ class _Run:
         ends_every_rank = any(not hit.gpus for hit in hits)
         self._earliest_start = self._now + job.detect
         if self._allocations.is_closed or job.requeues_after_loss:
-            self._earliest_start += costs.write * job.has_snapshots + costs.requeue
+            write = costs.write if job.has_snapshots else 0.0
+            self._earliest_start += write + costs.requeue
         if (ends_every_rank and not job.has_snapshots) or job.loses_state(failures, layout):
             if job.requeues_after_loss and any(failure.seconds for failure in failures):
                 self._start("restart", self._earliest_start, job.restart)

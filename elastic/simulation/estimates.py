@@ -68,7 +68,8 @@ class EverstepEstimate:
         for degree in range(min(groups.values(), default=self.block), self.block):
             self._replicas[degree] += sign
             for stage, gpus in groups.items():
-                self._groups[degree][stage] += sign * (gpus <= degree)
+                if gpus <= degree:
+                    self._groups[degree][stage] += sign
 
     def layouts(self) -> Layouts:
         """Return the current layouts, before and after moving the lost GPUs into fewer replicas.

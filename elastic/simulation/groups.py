@@ -25,9 +25,9 @@ def inside_replica(shape: JobShape, tensor: int, stages: int) -> int:
     """Return the groups that a replica of this size can keep while it has all its ranks."""
     rules = rules_of(shape)
     model = tensor * stages > 1
-    pipeline = 2 * (stages > 1)
+    pipeline = 2 if stages > 1 else 0
     context = rules.context > 1
-    experts = 3 * (rules.replicas_together > rules.context)
+    experts = 3 if rules.replicas_together > rules.context else 0
     return (tensor > 1) + model + pipeline + context + experts
 
 

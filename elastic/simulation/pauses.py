@@ -61,7 +61,7 @@ class Pauses:
             # No communicator survives a hang.
             in_place -= (1 - HANGS) * self._kept_groups(before, after) * costs.communicator
         # A new worker tests its GPU, in a CUDA context of its own, before the plan is made.
-        gpu_test = awaits_worker * (1 - COMPILING) * costs.cold_rank
+        gpu_test = (1 - COMPILING) * costs.cold_rank if awaits_worker else 0.0
         return gpu_test + self._with_fallbacks(max(0.0, in_place), after)
 
     def to_grow(self, before: Layout, after: Layout) -> float:
@@ -103,7 +103,7 @@ class Pauses:
         """Return the time to connect the full replicas with the guests."""
         costs = self._costs
         if all(guest.stages == self._shape.stages for guest, _ in layout.guests):
-            return costs.communicator * bool(layout.guests)
+            return costs.communicator if layout.guests else 0.0
         # With fewer stages, the link spans all ranks, and takes as long as the slowest group.
         others = costs.script_rerun + (self._groups - 1) * costs.communicator
         return max(costs.communicator, costs.in_place - others)

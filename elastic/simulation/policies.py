@@ -127,7 +127,9 @@ class EverstepLoop(Strategy):
 
     def recovery_from(self, hits: Collection[Failure], present: Layout) -> float:
         # This loop stays on a node with a failed GPU until that is drained.
-        return self.recovery + self.rejoin * any(hit.drains for hit in hits)
+        if any(hit.drains for hit in hits):
+            return self.recovery + self.rejoin
+        return self.recovery
 
     def layout(self, replicas: int) -> Layout:
         first, final = self._layouts()
@@ -200,7 +202,9 @@ class MegatronLoop(Strategy):
         self.repeated = (1 + (every - 1) / 2) * costs.step
         # The first steps of each plan all get a snapshot.
         self._first_snapshots = WINDOW_STEPS * saved * costs.step
-        self.own_start = costs.launch + costs.burn_in + self.has_snapshots * self._first_snapshots
+        self.own_start = costs.launch + costs.burn_in
+        if self.has_snapshots:
+            self.own_start += self._first_snapshots
 
     def _note(self, block: int, before: int, after: int) -> None:
         self._healthy[block] = after

@@ -104,7 +104,9 @@ class Scenario:
                 f"--time-limit {self.time_limit / HOUR:g} (hours) must be a minute or more."
             )
         if share is not None and not 0 <= share <= most:
-            why = f", because {1 - most:.0%} of these failures affect the whole job" * (most < 1)
+            why = ""
+            if most < 1:
+                why = f", because {1 - most:.0%} of these failures affect the whole job"
             raise ValueError(f"--single-gpu-share {share:g} must be from 0 to {most:g}{why}.")
         for name, value in self.costs.items():
             if name not in FREE:
@@ -278,7 +280,8 @@ class Scenario:
             drains = 0 < gpus < node and seconds > 0 and not self.trains_during_repairs
             if drains:
                 gpus = node
-            failures.append(Failure(at, host * node + index * (gpus == 1), gpus, seconds, drains))
+            first_gpu = host * node + (index if gpus == 1 else 0)
+            failures.append(Failure(at, first_gpu, gpus, seconds, drains))
         return failures
 
 

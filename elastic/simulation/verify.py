@@ -78,7 +78,7 @@ def verify(scenario: Scenario, seeds: Iterable[int]) -> Iterator[Check]:
 def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
     """Return the GPUs lost to some random failures. With live repairs, most take one GPU."""
     lost = set[int]()
-    single = 2 / 3 * scenario.trains_during_repairs
+    single = 2 / 3 if scenario.trains_during_repairs else 0.0
     for _ in range(1 + random.integers(max(3, round(MOST_DAMAGED * scenario.nodes)))):
         gpu = int(random.integers(scenario.gpus))
         first = gpu - gpu % scenario.node

@@ -194,7 +194,7 @@ class Pace:
             self._taken_at = self._ends[-1]
         if self._steps < WINDOW_STEPS or not (is_due or has_snapshot):
             return False
-        self._achieved = round(self._steps / max(1, self._taken), 1) * self._was_late
+        self._achieved = round(self._steps / max(1, self._taken), 1) if self._was_late else 0.0
         self.restart_window()
         return True
 

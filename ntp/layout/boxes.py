@@ -48,7 +48,8 @@ def boxes_of(shape: Shape, elements: range) -> Iterator[Box]:
     stop = min(elements.stop, prod(shape))
     while start < stop:
         index, within = divmod(start, row)
-        if rows := (stop - start) // row * (within == 0):
+        rows = (stop - start) // row
+        if rows and within == 0:
             yield Box((index, *[0] * len(shape[1:])), (rows, *shape[1:]))
             start += rows * row
         else:

@@ -116,9 +116,11 @@ def stage_work(model: ModelMetadata, chunks: tuple[Chunk, ...], length: int) -> 
     for spec in stage_specs(model, chunks, sequence_parallel=False):
         work = spec.atom_elements
         if spec.name.startswith("embedding."):
-            work *= spec.name == EMBEDDING and multiplies_embedding
+            if not (spec.name == EMBEDDING and multiplies_embedding):
+                work = 0
         elif spec.axis is None:
-            work *= len(spec.shape) > 1
+            if len(spec.shape) <= 1:
+                work = 0
         elif spec.axis in (EXPERT, EXPERT_BLOCK):
             work = work * model.active_experts // spec.saved.shape[spec.atom_dim]
         elif spec.axis == heads:

@@ -147,6 +147,10 @@ def run_and_exit(
         f"The run's files are in {target}."
     )
     if ended.outcome != "completed" and loaded.checkpoint.is_on:
-        changes = [f" with --run-dir {target}"] * (run_dir is None) + [" without --new"] * new
+        changes = []
+        if run_dir is None:
+            changes.append(f" with --run-dir {target}")
+        if new:
+            changes.append(" without --new")
         typer.echo(f"To resume the run, repeat the command{' and'.join(changes)}.")
     raise typer.Exit(ExitCode.of(ended.outcome))

@@ -177,7 +177,11 @@ def _rope(keys: Keys, is_latent: bool, is_whole: bool) -> Ours:
     rope.take("mrope_section", "mrope_interleaved", default=None)
     rope["type"] = rope.take("rope_type", "type", default=None)
     # megatron-core's YaRN always rotates whole heads.
-    kinds = ["yarn"] * is_whole + ["llama3", "linear"] * (not is_latent)
+    kinds = []
+    if is_whole:
+        kinds.append("yarn")
+    if not is_latent:
+        kinds += ["llama3", "linear"]
     kind = rope.choice("type", "default", *kinds)
     original = "original_max_position_embeddings"
     if is_latent:

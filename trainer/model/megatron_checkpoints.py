@@ -72,7 +72,9 @@ class Stored:
     @property
     def name(self) -> str:
         """The checkpoint's path relative to the --save directory."""
-        return f"{self.folder.parent.name}/" * (self.format == SNAPSHOT) + self.folder.name
+        if self.format == SNAPSHOT:
+            return f"{self.folder.parent.name}/{self.folder.name}"
+        return self.folder.name
 
     def size_and_time(self) -> tuple[int, float]:
         """Return the checkpoint's size in bytes and its latest mtime, or zeros if it has no

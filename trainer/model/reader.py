@@ -70,7 +70,7 @@ class _Reader:
             # Nearly all objects come from imports and stay alive, so collections waste time.
             "import gc, os, sys; gc.set_threshold(1_000_000); "
             # A wrapper may add to PYTHONPATH, and select a GPU.
-            f"sys.path[:] = {'sys.path[1:] + ' * bool(wrapper)}{sys.path!r}; "
+            f"sys.path[:] = {'sys.path[1:] + ' if wrapper else ''}{sys.path!r}; "
             "os.environ['CUDA_VISIBLE_DEVICES'] = ''; "
             "from everstep.elastic.linux.system_calls import end_with; "
             f"end_with({os.getpid()}); "

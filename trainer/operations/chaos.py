@@ -252,8 +252,11 @@ def _drawn(job: RunningJob, name: str, rng: Random) -> tuple[dict[str, Any], fro
         phases = ["forward", "backward", "grad_sync", "vote", "optimizer"]
         parallel = job.config.parallel
         # A stage may have no experts.
-        phases += ["dispatch"] * (parallel.shares_experts and parallel.pipeline == 1)
-        entry["phase"] = rng.choice(phases + ["keys"] * (parallel.context > 1))
+        if parallel.shares_experts and parallel.pipeline == 1:
+            phases.append("dispatch")
+        if parallel.context > 1:
+            phases.append("keys")
+        entry["phase"] = rng.choice(phases)
     if kind.target == "checkpoints":
         entry["phase"] = "checkpoint"
     if name == "bitflip" and (every := job.config.sdc.every_steps):

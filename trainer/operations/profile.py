@@ -160,7 +160,7 @@ class ProfileProgress:
                 )
                 problems.setdefault(f"{what} of RANKS: {trace.problem}", []).append(str(rank))
         for problem, ranks in problems.items():
-            named = f"rank{'s' * (len(ranks) > 1)} {', '.join(ranks)}"
+            named = f"{'ranks' if len(ranks) > 1 else 'rank'} {', '.join(ranks)}"
             typer.echo(problem.replace("RANKS", named, 1), err=True)
         states = {trace.state for trace in self._ranks.values()}
         if "written" in states:

@@ -219,7 +219,7 @@ def _check_is_no_copy(run_dir: Path, save: Path) -> None:
 
 
 def _returns_to(iteration: int, request: RollbackRequested) -> str:
-    why = f", its newest state up to {request.step}" * (iteration != request.step)
+    why = f", its newest state up to {request.step}" if iteration != request.step else ""
     return f"The job returns to iteration {iteration}{why}."
 
 

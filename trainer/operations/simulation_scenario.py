@@ -206,11 +206,11 @@ def on_megatron(config: RunConfig) -> RunConfig:
             **config.megatron.model_dump(include={"damaged_replicas", "network_gbps"}),
             "context": parallel.context,
             "replicas_together": parallel.ep_group,
-            "neighbors": _DEEP_EP_RANKS * deep_ep,
+            "neighbors": _DEEP_EP_RANKS if deep_ep else 0,
             "neighbors_share_host": deep_ep,
             "recovery": "restart" if deep_ep else config.megatron.recovery,
             "virtual_stages": parallel.virtual_pipeline,
-            "microbatch_group": parallel.pipeline * (parallel.virtual_pipeline > 1),
+            "microbatch_group": parallel.pipeline if parallel.virtual_pipeline > 1 else 0,
             "guests": {"degrees": range(1, parallel.tensor + 1), "model": sizes},
         }
     )
@@ -236,7 +236,7 @@ def _model_sizes(config: RunConfig) -> dict[str, Any]:
         "mlp_matrices": 2 + model.gated_linear_unit,
         "sequence_parallel": parallel.sequence_parallel,
         "optimizer_instances": 1,
-        "recomputed_layers": model.num_layers * (model.recompute_granularity == "full"),
+        "recomputed_layers": model.num_layers if model.recompute_granularity == "full" else 0,
     }
     if model.num_moe_experts:
         pattern = extra.get("moe_layer_freq", 1)

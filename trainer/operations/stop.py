@@ -78,7 +78,8 @@ def stop_through_directory(
     except ValueError:
         if not job.is_over:
             raise _unanswered(launcher) from None
-    notify(f"Asked job {job.config.job} to {'save and ' * (save is not False)}end.")
+    action = "end" if save is False else "save and end"
+    notify(f"Asked job {job.config.job} to {action}.")
     if not wait:
         return
     _await_end(job, launcher, notify)

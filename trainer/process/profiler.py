@@ -170,7 +170,7 @@ class Profiler:
             "tool, such as nsys, is using CUPTI"
         )
         where = {"host": socket.gethostname(), "path": str(trace)}
-        self._report(note, ProfileState.WRITTEN, problem=problem * lacks_kernels, **where)
+        self._report(note, ProfileState.WRITTEN, problem=problem if lacks_kernels else "", **where)
 
     def _give_up(self, problem: str) -> None:
         note = self._note

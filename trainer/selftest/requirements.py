@@ -23,7 +23,7 @@ def missing_packages(oldest_megatron: str) -> list[Missing]:
     if not found or is_older("megatron-core", oldest_megatron):
         what = f"megatron-core {oldest_megatron} or newer (found: {found or 'none'})"
         # Upgrading in place could replace a team's fork, and finds nothing for Python 3.11.
-        python = " with Python 3.12 or later" * (sys.version_info < (3, 12))
+        python = " with Python 3.12 or later" if sys.version_info < (3, 12) else ""
         missing.append(Missing(what, f"Install everstep into a new environment{python}."))
     if not find_spec("triton"):
         missing.append(

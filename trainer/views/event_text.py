@@ -295,7 +295,7 @@ def _of_recoveries(entry: JournalEntry) -> str | None:
                 Outcome.RETRIED,
                 Outcome.OLD_RESULT_SUSPECT,
             )
-            return f"{'WARNING: ' * is_bad}The{str(entry).removeprefix('the')}"
+            return f"{'WARNING: ' if is_bad else ''}The{str(entry).removeprefix('the')}"
         case GuestsRefusedEntry():
             return f"From now on, {no_guests(entry.reason)}"
         case ReplacementAwaitedEntry():

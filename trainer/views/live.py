@@ -342,9 +342,8 @@ class _Panel:
             for (replica, stage), held in shown.items()
         }
         # Slots are numbered only if the numbers fit.
-        free_columns = (
-            columns - max(map(len, named), default=0) - len("  TP00" + " guest" * bool(guests))
-        )
+        label = "  TP00 guest" if guests else "  TP00"
+        free_columns = columns - max(map(len, named), default=0) - len(label)
         grid = Table.grid(padding=(0, 2))
         for name, (held, guest_degree) in named.items():
             cells = [

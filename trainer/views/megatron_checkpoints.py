@@ -36,7 +36,8 @@ def row(stored: Stored) -> tuple[str, ...]:
     size, at = stored.size_and_time()
     written = f"{datetime.fromtimestamp(at, UTC).astimezone():%Y-%m-%d %H:%M}" if at else ""
     state = "complete" if stored.is_complete else "incomplete" if at else "missing"
-    state += ", latest" * stored.is_newest
+    if stored.is_newest:
+        state += ", latest"
     return stored.name, str(stored.iteration), written, amount(size), stored.format, state
 
 

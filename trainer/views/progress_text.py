@@ -102,7 +102,7 @@ def size_of(replicas: int, wanted: int | None, reason: str | None) -> str:
         return f"{size}, growing up to parallel.max_replicas as nodes join"
     if wanted == replicas:
         return f"{size}, as requested ({reason})"
-    waits = ", waiting for nodes" * (wanted > replicas)
+    waits = ", waiting for nodes" if wanted > replicas else ""
     return f"{size}, {wanted} requested ({reason}){waits}"
 
 
@@ -120,7 +120,7 @@ def size_reached(entry: ScaledEntry) -> str:
 def guest_of(guest: PlannedGuest) -> str:
     """Describe replicas that run at reduced TP: their numbers, TP degree and sample count."""
     replicas = guest.replicas
-    names = f"replica{'s' * (len(replicas) > 1)} {_numbers(replicas)}"
+    names = f"{'replicas' if len(replicas) > 1 else 'replica'} {_numbers(replicas)}"
     stages = f" x PP{guest.stages}" if guest.stages else ""
     return f"{names} at TP{guest.degree}{stages}, with {guest.samples} of {guest.batch} samples"
 

@@ -21,10 +21,8 @@ def how_ranks_recover(megatron: MegatronConfig) -> str:
     if why := megatron.why_new_processes or megatron.without_snapshots:
         return f"Every recovery starts all ranks as new processes, because {why}."
     neighbors = " Those that share DeepEP or Userbuffers with a lost rank get new ones."
-    return (
-        "Healthy ranks keep their processes through a recovery, but not through an update."
-        + neighbors * bool(megatron.neighbors)
-    )
+    healthy = "Healthy ranks keep their processes through a recovery, but not through an update."
+    return healthy + neighbors if megatron.neighbors else healthy
 
 
 def what_was_kept(entry: RanksKeptEntry) -> str:

@@ -148,7 +148,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
     )
     if scenario.trains_during_repairs:
         repairs = "The other GPUs of a node remain usable until its failed GPU is back."
-    virtual = f", with {shape.chunks} virtual stages" * (shape.chunks > 1)
+    virtual = f", with {shape.chunks} virtual stages" if shape.chunks > 1 else ""
     memory = rules_of(shape).memory
     limit = shape.rules.device_memory_bytes
     fits = f"The state may take {limit / 1e9:g} GB of a GPU. Activations are not counted."
@@ -183,7 +183,7 @@ def assumptions(scenario: Scenario, found: Answer, given: dict[str, str]) -> dic
         "Results are the mean and 95 % interval of "
         f"{found.seeds} seeds. A GPU-hour costs ${found.price:g}.",
     } | {
-        name: f"{value:.3g}{' s' * (name not in UNITLESS)}: {(SOURCES | given)[name]}"
+        name: f"{value:.3g}{' s' if name not in UNITLESS else ''}: {(SOURCES | given)[name]}"
         for name, value in scenario.all_costs._asdict().items()
     }
 
@@ -195,7 +195,7 @@ def _scheduler(scenario: Scenario) -> str:
         f"Repaired nodes join only with a requeue, after {scenario.time_limit / 3600:g} h or when "
         f"a job cannot train. --requeue-to-grow is {'on' if scenario.requeue_to_grow else 'off'}. "
         "No requeue waits for other jobs. Nodes can always join the job array of nvrx"
-        f"{', and that of everstep' * scenario.job_array}."
+        f"{', and that of everstep' if scenario.job_array else ''}."
     )
 
 

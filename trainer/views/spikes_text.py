@@ -13,7 +13,10 @@ from everstep.health.formatting import step_name
 def batch_names(ranges: Iterable[tuple[int, int]], loop: str) -> str:
     """Name ranges of skipped batches, each given by its first and last index."""
     noun, base = ("iterations", 1) if loop == "megatron" else ("batches", 0)
-    parts = [f"{first + base}" + f"-{last + base}" * (last > first) for first, last in ranges]
+    parts = [
+        f"{first + base}-{last + base}" if last > first else f"{first + base}"
+        for first, last in ranges
+    ]
     return f"{noun} {', '.join(few(parts))}" if parts else ""
 
 

@@ -89,7 +89,9 @@ def export(
         tokens_of(config, weights.arguments, named["vocab_size"], tokenizer) if to == "hf" else None
     )
     precision = getattr(torch, dtype or config.train.dtype)
-    element_bytes = precision.itemsize + optimizer * len(StateKind) * source.dtype.itemsize
+    element_bytes = precision.itemsize
+    if optimizer:
+        element_bytes += len(StateKind) * source.dtype.itemsize
     with _writing(out, specs, element_bytes) as (folder, advanced):
         if tokens is not None:
             model = config.model if config.model.provider == BRIDGE_MODEL else model_of(named)

@@ -138,7 +138,9 @@ def _blocks(packed: Packed, name: str, whole: Tensor) -> Iterator[Cut]:
     inner = () if leaf == "bias" else (1, -1) if module == "conv1d" else (-1,)
     for at, block in [(int(number), whole)] if number else enumerate(whole):
         theirs = packed.names[at]
-        sizes = [rows * (n == theirs) for n, rows in zip(packed.names, packed.rows, strict=True)]
+        sizes = [
+            rows if n == theirs else 0 for n, rows in zip(packed.names, packed.rows, strict=True)
+        ]
         start, stop = (sum(sizes[:end]) // packed.heads for end in (at, at + 1))
         view = block.view(packed.heads, stop - start, *inner)
         shape = (sum(sizes), *view.shape[2:])
@@ -162,7 +164,7 @@ def _experts(
         if is_first and family.interleaves_gates:
             view = view.mT
         shape = (*view.shape[:-2], view.shape[-2:].numel()) if is_first else tuple(view.shape)
-        yield Cut(stacked + "_bias" * is_bias, view, shape)
+        yield Cut(f"{stacked}_bias" if is_bias else stacked, view, shape)
     elif first:
         # This is the layout of transformers 5, with outputs before inputs.
         yield Cut(stacked, whole, (len(whole), whole.shape[1:-1].numel(), whole.shape[-1]))

@@ -96,7 +96,8 @@ def flags_of(fields: Mapping[str, Any], positions: int) -> Flags:
     left = {name: value for name, value in left.items() if (name, value) not in _RECENT.items()}
     activation = left.pop("activation_func"), left.pop("gated_linear_unit")
     if not (first := _ACTIVATIONS.get(activation)):
-        lacking.append(f"{'gated ' * activation[1]}{activation[0]}")
+        function, is_gated = activation
+        lacking.append(f"gated {function}" if is_gated else str(function))
     lines = [first, *(_flag(name, left[name]) for name in left if not is_for_speed(name))]
     if left.get("num_moe_experts") and left["add_bias_linear"]:
         # Megatron's grouped experts refuse this fusion if they have biases.

@@ -321,7 +321,8 @@ class MegatronEnding:
         may_have_more = is_terminated and self._saves.is_on and state is None
         count = counted(trained - kept, "iteration")
         since = f" after iteration {kept + 1}" if kept >= 0 else ""
-        return f"; this discards {'up to ' * may_have_more}{count}{since}"
+        bound = "up to " if may_have_more else ""
+        return f"; this discards {bound}{count}{since}"
 
     def finish(
         self, state: State | None, problem: str = "", *, saves_snapshots: bool = False

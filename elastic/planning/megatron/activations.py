@@ -34,7 +34,12 @@ def peak_activations(load: Load, stages: int, chunks: int, schedule: Schedule) -
     in_first = in_last + (stages - 1) * (2 if chunks > 1 else 1)
     first, last = (_kept(load, stages, chunks, schedule, it) for it in (in_first, in_last))
     swiglu, layers = schedule.recomputed
-    again = load.whole_layer if layers else load.recomputed + swiglu * load.swiglu
+    if layers:
+        again = load.whole_layer
+    elif swiglu:
+        again = load.recomputed + load.swiglu
+    else:
+        again = load.recomputed
     return max(first, last + load.logits) + again
 
 
@@ -42,7 +47,9 @@ def _kept(load: Load, stages: int, chunks: int, schedule: Schedule, in_flight: i
     """Return the peak of a rank whose forward passes are `in_flight` ahead of the backward ones."""
     layers = load.layers / chunks
     swiglu, whole = schedule.recomputed
-    of_layer = load.kept / load.layers - swiglu * load.swiglu
+    of_layer = load.kept / load.layers
+    if swiglu:
+        of_layer -= load.swiglu
     counts = (min(layers, max(0, whole - chunk * layers)) for chunk in range(chunks))
     of_chunks = [count * load.layer_input + (layers - count) * of_layer for count in counts]
     if of_chunks[0] == of_chunks[-1]:

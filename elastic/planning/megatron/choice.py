@@ -185,7 +185,9 @@ def _choose_modules(
     if rows is None:
         return _no_plan(shape, module_choice.smallest_job(shape), len(workers))
     lack = shortage(shape, shape.replicas, len(workers))
-    alternatives = (Alternative(Action.SWAP_SPARE, 1.0, lack),) * (len(rows) < shape.replicas)
+    alternatives = (
+        (Alternative(Action.SWAP_SPARE, 1.0, lack),) if len(rows) < shape.replicas else ()
+    )
     throughput = module_choice.least_throughput(shape, rows)
     return MegatronChoice(_placement(rows), alternatives, guests=(), throughput=throughput)
 

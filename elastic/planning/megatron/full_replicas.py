@@ -199,7 +199,8 @@ def _intact_runs(block: Block, size: int) -> Block:
 def shortage(shape: JobShape, replicas: int, usable: int) -> str:
     """Explain why `usable` GPUs cannot form this number of replicas at full TP."""
     needed = replicas * shape.tensor * shape.stages
-    text = f"the job needs {needed} GPU{'s' * (needed != 1)} and has {usable}"
+    noun = "GPU" if needed == 1 else "GPUs"
+    text = f"the job needs {needed} {noun} and has {usable}"
     if usable < needed:
         return text
     rules = rules_of(shape)

@@ -477,7 +477,9 @@ def _guests(shape: JobShape, choice: MegatronChoice) -> Iterator[str]:
         sizes = f"TP{len(choice.placement.active[first])}"
         if guest.stages:
             sizes += f" x PP{guest.stages}"
-        work = _microbatches(guest.microbatches) + " each" * (count > 1)
+        work = _microbatches(guest.microbatches)
+        if count > 1:
+            work += " each"
         return f"{who} as a guest at {sizes} with {work}{_recomputing(guest.recomputed)}"
 
     if choice.guests:
@@ -490,7 +492,8 @@ def _batch(shape: JobShape, choice: MegatronChoice) -> str:
     if (step := choice.step) is None:
         return f"the job has {describe_modules(shape, choice.placement.rows)}"
     whole = step.whole
-    text = f"{_microbatches(whole.microbatches)} per {'full ' * bool(choice.guests)}replica"
+    replica = "full replica" if choice.guests else "replica"
+    text = f"{_microbatches(whole.microbatches)} per {replica}"
     text += _schedule(whole)
     if step.dummies:
         slots = whole.microbatches * choice.whole // rules_of(shape).context
@@ -518,4 +521,4 @@ def _recomputing(recomputed: Recomputed) -> str:
 
 
 def _microbatches(count: int) -> str:
-    return f"{count} microbatch{'es' * (count != 1)}"
+    return "1 microbatch" if count == 1 else f"{count} microbatches"

@@ -45,7 +45,9 @@ def chat_of(record: dict[str, Any], key: str) -> tuple[list[Any], Any, Any]:
             ]
             return prompt + _turns(fields["completion"], "assistant"), tools, system
     if key not in fields and key not in record:
-        others = ", no 'conversations', and no 'prompt' with a 'completion'" * (key == MESSAGES)
+        others = (
+            ", no 'conversations', and no 'prompt' with a 'completion'" if key == MESSAGES else ""
+        )
         raise InvalidChat(f"the record has no key {key!r} (--key){others}, only {[*fields]!s:.200}")
     turns = fields.get(key, record.get(key))
     if not isinstance(turns, list) or not (key in LIST_KEYS or dict in map(type, turns)):

@@ -187,9 +187,10 @@ class Links:
         poll = select.poll()
         poll.register(self._interrupted, select.POLLIN)
         for link in {*readers, *writers}:
-            poll.register(
-                link, select.POLLIN * (link in readers) | select.POLLOUT * (link in writers)
-            )
+            events = select.POLLIN if link in readers else 0
+            if link in writers:
+                events |= select.POLLOUT
+            poll.register(link, events)
         limit = None if deadline is None else max(0, deadline - time.monotonic()) * 1000
         events = dict(poll.poll(limit))
         if not events:

@@ -92,7 +92,7 @@ def look_at_save(
     except NothingSaved as error:
         raise Unreadable(str(error)) from None
     except OSError as error:
-        remedy = ". Start the job again when the storage works." * is_transient(error)
+        remedy = ". Start the job again when the storage works." if is_transient(error) else ""
         raise Unreadable(
             f"The run or its checkpoints in --save or --load cannot be read: {error}{remedy}"
         ) from None

@@ -151,9 +151,11 @@ def why_no_snapshots(*, has_fsdp: bool) -> str:
 def why_not_fewer(*, is_mimo: bool = False, has_experts: bool = False) -> str:
     """Return what Megatron lacks to run the job on fewer replicas, or ""."""
     own = bridge.BRIDGE_FEWER_REPLICAS if isinstance(library.current(), Bridge) else FEWER_REPLICAS
-    needed = DUMMY_MICROBATCHES, own, *[MIMO_FEWER_REPLICAS] * is_mimo
+    needed = [DUMMY_MICROBATCHES, own]
+    if is_mimo:
+        needed.append(MIMO_FEWER_REPLICAS)
     why = _why_off(needed, "0.19" if is_mimo else "0.14")
-    return why or _why_off([DUMMY_ROUTING] * has_experts, "0.16")
+    return why or _why_off([DUMMY_ROUTING] if has_experts else [], "0.16")
 
 
 def why_exact_batch() -> str:

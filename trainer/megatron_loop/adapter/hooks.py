@@ -63,7 +63,7 @@ class Feature:
     def why_off(self) -> str:
         """Return a clause that says what the installed Megatron lacks for this feature, or ""."""
         found = {name.missing() for name in self.names() if not name.is_optional} - {""}
-        more = f" and {len(found) - 2} more" * (len(found) > 2)
+        more = f" and {len(found) - 2} more" if len(found) > 2 else ""
         return f"this Megatron lacks {', '.join(sorted(found)[:2])}{more}" if found else ""
 
 

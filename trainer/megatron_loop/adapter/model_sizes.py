@@ -118,7 +118,9 @@ def _recomputation(args: Namespace, counts: dict[str, int]) -> dict[str, Any]:
 
 def _state(args: Namespace) -> dict[str, int]:
     is_half = args.bf16 or args.fp16
-    state = 4 * is_half + (8 if args.optimizer == "adam" else 4)
+    state = 8 if args.optimizer == "adam" else 4
+    if is_half:
+        state += 4
     if args.use_precision_aware_optimizer:
         types = args.main_params_dtype, args.exp_avg_dtype, args.exp_avg_sq_dtype
         state = sum(4 if "32" in str(dtype) else 2 for dtype in types)

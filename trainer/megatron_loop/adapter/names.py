@@ -71,7 +71,10 @@ class Name(NamedTuple):
         """Return all places from which the function's callers take it."""
         other = _IMPORTED_BY.get(f"{self.module}:{self.path}")
         module = sys.modules.get(other or "")
-        return [self.place(), *[(module, self.path)] * bool(module and hasattr(module, self.path))]
+        places = [self.place()]
+        if module and hasattr(module, self.path):
+            places.append((module, self.path))
+        return places
 
     def in_copies(self) -> list[tuple[object, str]]:
         """Return the places of a name of Megatron-LM's loop in the running copies of that loop."""

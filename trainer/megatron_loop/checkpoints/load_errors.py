@@ -95,7 +95,9 @@ def _lost_files(stored: Stored) -> list[Path]:
     """
     save = stored.folder.parent
     older = [folder_of(save, n) for n in iterations(save) if 0 < n < stored.iteration][-2:]
-    patterns = [RUN_CONFIG, OWN_TRAIN_STATE] + ["mp_rank_*/*.pt"] * (stored.format == TORCH)
+    patterns = [RUN_CONFIG, OWN_TRAIN_STATE]
+    if stored.format == TORCH:
+        patterns.append("mp_rank_*/*.pt")
     expected = {
         stored.folder / path.relative_to(folder)
         for folder in older

@@ -181,7 +181,7 @@ class SaveWatch:
     def ballot(self) -> list[str]:
         """Ask for a look if the suspicion has changed, or a save's background work has ended."""
         has_ended = self._save is not None and self._save.writes.has_work_ended()
-        return [LOOK] * (has_ended or self.suspicion != self._told)
+        return [LOOK] if has_ended or self.suspicion != self._told else []
 
     def step_ends(self, iteration: int, agreed: Collection[str]) -> None:
         """Bring the verdict up to date, before `iteration` gets a snapshot."""

@@ -134,7 +134,7 @@ class Saves:
         """Return whether an earlier plan has completed the checkpoint of `step`."""
         with self._watch.during(Activity.SAVING):
             is_there = self._assignment.rank == 0 and self._kept.is_newest_and_complete(step + 1)
-            return bool(self._agree([SAVED] * is_there))
+            return bool(self._agree([SAVED] if is_there else []))
 
     def take_back(self, step: int, reason: str) -> None:
         """Move the checkpoint of `step` aside, so that the tracker names the one before it."""
@@ -170,7 +170,7 @@ class Saves:
         self._deadline = self._deadline or clock.now() + seconds
         while self.has_failed(step):
             left = self._deadline - clock.now()
-            if self._agree([LATE] * (left <= 0)):
+            if self._agree([LATE] if left <= 0 else []):
                 self._say(f"Iteration {step + 1} could not be saved within {duration(seconds)}.")
                 return
             self._say(
@@ -207,7 +207,7 @@ class Saves:
     def _take_over(self) -> None:
         """Become the only plan that writes checkpoints, before rank 0 judges or removes any."""
         is_new = self._assignment.rank == 0 and not self._writer.is_present()
-        names = self._agree([self._writer.name] * is_new)
+        names = self._agree([self._writer.name] if is_new else [])
         if not names:
             return
         (self._writer.name,) = names
@@ -227,7 +227,7 @@ class Saves:
         self, repeats: Repeats | None, iteration: int, *, is_cleared: bool
     ) -> None:
         """Let no rank write before rank 0 has prepared the directory."""
-        if self._agree([CLEARED] * is_cleared) and repeats is not None:
+        if self._agree([CLEARED] if is_cleared else []) and repeats is not None:
             refresh_names(Path(repeats.location))
             refresh_names(folder_of(repeats.location, iteration))
 
@@ -245,7 +245,7 @@ class Saves:
         is_saved = self._assignment.rank == 0 and self._folder.adopt(step, has_base=has_base)
         if is_saved:
             self._say(f"Iteration {step + 1} was saved before the failure, and is not saved again.")
-        if not self._agree([SAVED] * is_saved):
+        if not self._agree([SAVED] if is_saved else []):
             return False
         self.on_cut_short()
         return True
@@ -350,7 +350,8 @@ class Saves:
         """Write only the tracker, since another save would overwrite a complete checkpoint."""
         with self._watch.during(Activity.SAVING):
             self._take_over()
-            if self._agree([SAVED] * (self._assignment.rank == 0 and self._folder.track(step))):
+            is_tracked = self._assignment.rank == 0 and self._folder.track(step)
+            if self._agree([SAVED] if is_tracked else []):
                 self._failed = None
                 self.unfinalized.append(step)
 
@@ -366,9 +367,9 @@ class Saves:
             if outcome == SAVED:
                 what = f"Iteration {step + 1} is saved, but a write after it"
                 step = None
-        witness = [str(rank)] * bool(problem)
+        witness = [str(rank)] if problem else []
         # Rank 0 is asked first, because a list of all ranks is too large to send to each.
-        witnesses = self._agree(witness * (rank == 0)) or self._agree(witness)
+        witnesses = self._agree(witness if rank == 0 else []) or self._agree(witness)
         if rank == min(map(int, witnesses), default=0):
             reason = (problem or "a write failed")[:MOST_REASON_CHARACTERS]
             reason = reason.encode(errors="replace").decode()

@@ -606,9 +606,15 @@ class Steps:
         words = self._schedule.ballot(ends_step=ends_step)
         request = self._save_request
         if request is not None and request.generation == self._assignment.plan.generation:
-            words += [EXIT] if request.last else [SAVE] * (self._saves.newest <= request.after)
-        words += [PAUSE] * self._wants_pause + self._files.ballot()
-        words += [SAVE] * self._schedule.wants_checkpoint(self._saves.newest)
+            if request.last:
+                words.append(EXIT)
+            elif self._saves.newest <= request.after:
+                words.append(SAVE)
+        if self._wants_pause:
+            words.append(PAUSE)
+        words += self._files.ballot()
+        if self._schedule.wants_checkpoint(self._saves.newest):
+            words.append(SAVE)
         self._votes_cast += 1
         self._vote = self.votes.cast(
             f"vote {self._votes_cast}",

@@ -95,7 +95,11 @@ class Reruns:
 
     def _repeated_run(self, step: int, reading: Reading) -> Run:
         """Gather what is known about a repeated step. All ranks must call this."""
-        own = ["random"] * self._culprits.recorder.is_random + ["varies"] * bool(self.why_inexact())
+        own = []
+        if self._culprits.recorder.is_random:
+            own.append("random")
+        if self.why_inexact():
+            own.append("varies")
         # Each rank knows only its own layers and loader.
         words = self._steps.votes.cast(f"random {step}", own).result().words
         return Run(
@@ -272,5 +276,5 @@ class Reruns:
 
 def _listed(ranks: dict[int, Member]) -> str:
     named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
-    more = [f"{len(named) - MOST_RANKS_NAMED} more"] * (len(named) > MOST_RANKS_NAMED)
+    more = [f"{len(named) - MOST_RANKS_NAMED} more"] if len(named) > MOST_RANKS_NAMED else []
     return ", ".join([*named[:MOST_RANKS_NAMED], *more])

@@ -67,7 +67,7 @@ class Resume:
         If these have yet to complete the model or the optimizer, they see only the counters.
         """
         self._state = state
-        if not self._on_any_rank(["unfinished"] * (not state.fits(self._saved.values))):
+        if not self._on_any_rank([] if state.fits(self._saved.values) else ["unfinished"]):
             self._load_once()
         state.load_progress(self._saved.values)
 
@@ -131,7 +131,7 @@ class Resume:
         return _Saved(index, values, tensors)
 
     def _load_once(self) -> None:
-        if self._on_any_rank(["new"] * (self._loaded_into != self._state.identity)):
+        if self._on_any_rank(["new"] if self._loaded_into != self._state.identity else []):
             with debug_log.timed("load the snapshot"):
                 self._load()
             self._checksums = checksums(self._state.restored_tensors(self._saved.tensors))

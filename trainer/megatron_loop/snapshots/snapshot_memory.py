@@ -155,7 +155,8 @@ class SnapshotMemory:
             if copies := len(here & {node, assignment.snapshots.buddies.get(node)}):
                 size = largest[self._part_of(place)]
                 self._slot_bytes += size * copies
-                self._own_bytes += size * (node in here)
+                if node in here:
+                    self._own_bytes += size
 
     def _part_of(self, place: Coordinate) -> str:
         """Return a name that the ranks with the same layers of the model share."""

@@ -78,7 +78,8 @@ class SnapshotSchedule:
         self._snapshots: Snapshots | None = None
         self.newest = assignment.plan.resume_step - 1
         """The newest step that was loaded, or of which a snapshot was taken."""
-        self._first_to_commit = self.newest + TRIAL_STEPS * bool(assignment.snapshots.trial)
+        trial_steps = TRIAL_STEPS if assignment.snapshots.trial else 0
+        self._first_to_commit = self.newest + trial_steps
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
         limit = assignment.config.megatron.max_snapshot_overhead
         self._pace = Pace(limit, between_failures=assignment.snapshots.between_failures)
@@ -178,7 +179,7 @@ class SnapshotSchedule:
         if not slots:
             snapshots.problem = self._memory.problem
             snapshots.lacks_memory = True
-        return [f"{BUFFERS}{slots}"] * (0 < slots < self._pace.slots)
+        return [f"{BUFFERS}{slots}"] if 0 < slots < self._pace.slots else []
 
     def use_freed_memory(self) -> None:
         """Add the buffers that did not fit in memory beside the loaded snapshot, once it is gone.
@@ -326,7 +327,8 @@ class SnapshotSchedule:
             words.append(NO_SNAPSHOTS)
         if self._snapshots.are_on and self._commits.needs_memory:
             fits = self._memory.fits_older() and self._commits.most_slots == SLOTS
-            words += [NO_OLDER] * (not fits)
+            if not fits:
+                words.append(NO_OLDER)
         return words
 
     def count(self, words: Collection[str]) -> int | None:

@@ -44,7 +44,8 @@ def shared_by(code: Snapshot | None) -> tuple[Import, ...]:
         is_safe = code.start.shares_megatron or _is_of_torch(each)
         return is_safe and not (each.variables or each.module.startswith(BRIDGE))
 
-    return *takewhile(is_shared, code.imports), *TORCH * preloading.is_plain(code.imports)
+    shared = tuple(takewhile(is_shared, code.imports))
+    return (*shared, *TORCH) if preloading.is_plain(code.imports) else shared
 
 
 def are_harmless(

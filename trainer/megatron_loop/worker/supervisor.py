@@ -177,7 +177,9 @@ class Supervisor:
         early.set_gpu_variables(self._gpu)
         setproctitle(f"everstep {self._config.job} {spec.member} worker")
         is_recovering = spec.member.incarnation > 1 and self._config.megatron.may_stay
-        standby_at = time.monotonic() + is_recovering * STANDBY_DELAY_SECONDS
+        standby_at = time.monotonic()
+        if is_recovering:
+            standby_at += STANDBY_DELAY_SECONDS
         self._send(Ready(spec.member, accelerator, defect, fabric))
         beat_at = 0.0
         while self._serve(timeout=max(0.0, beat_at - time.monotonic())):
@@ -261,7 +263,8 @@ class Supervisor:
                 self._lasting_faults = tuple(f for f in self._lasting_faults if f.id != healed)
             case NewFault() if (fault := injected(message)) is not None:
                 # An immediate fault must not fire in a spare that gets a position later.
-                self._faults += [fault] * (fault.at_step is not None or self._is_running)
+                if fault.at_step is not None or self._is_running:
+                    self._faults.append(fault)
         if self._is_running:
             self._tell_rank(data)
         return True

@@ -102,7 +102,9 @@ def _as_date(text: str) -> dict[str, datetime]:
     clock = time()
     if match := _TIME_OF_DAY.search(text):
         hour, minutes, half, zone = match.groups("")
-        hours = int(hour) % 12 + 12 * (half == "PM") if half else int(hour)
+        hours = int(hour) % 12 if half else int(hour)
+        if half == "PM":
+            hours += 12
         with suppress(ValueError):
             clock = time.fromisoformat(f"{hours:02}{minutes}{zone}")
             text = text[: match.start()].strip()

@@ -43,4 +43,9 @@ class Machine:
         """What keeps the demo from having its GPUs, real or emulated."""
         if self.gpus >= GPUS:
             return []
-        return [COMPILER] * (not self.has_compiler) + [CPU_TORCH] * (not self.has_cpu_torch)
+        missing = []
+        if not self.has_compiler:
+            missing.append(COMPILER)
+        if not self.has_cpu_torch:
+            missing.append(CPU_TORCH)
+        return missing

@@ -155,7 +155,7 @@ def _train(
         launchers.TINY if session.machine.is_emulated else LARGE,
         f"{NO_DROPOUT} --tensor-model-parallel-size {ranks // 2}",
         f"--train-iters {len(faults) * STEPS_APART + 5}",
-        shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"]) * spares,
+        shlex.join(["--await-spare", f"{folder}/run/journal.jsonl"]) if spares else "",
     ]
     if saving:
         flags += [saving, shlex.join(["--save", f"{folder}/checkpoints"])]

@@ -107,10 +107,17 @@ def reduced_tp(session: Session, has_graphs: bool = False, fp8: bool = False) ->
         yield needs("real GPUs, and Transformer Engine", remedies.ENGINE)
     else:
         flags = f"{NO_DROPOUT} --tensor-model-parallel-size {tensor}"
-        flags += " --sequence-parallel" * launchers.has_engine()
-        flags += f" {DELAYED_FP8} --fp8-param-gather" * fp8
-        flags += f" {CUDA_GRAPHS}" * has_graphs
-        name = "reduced-tp" + "-graphs" * has_graphs + "-fp8" * fp8
+        if launchers.has_engine():
+            flags += " --sequence-parallel"
+        if fp8:
+            flags += f" {DELAYED_FP8} --fp8-param-gather"
+        if has_graphs:
+            flags += f" {CUDA_GRAPHS}"
+        name = "reduced-tp"
+        if has_graphs:
+            name += "-graphs"
+        if fp8:
+            name += "-fp8"
         report = _verify(session, name, flags, shrinks_from=2 * tensor)
         yield from _rows(report, Trial.FEWER_REPLICAS, Trial.REDUCED_TP)
         yield from _forecasts(report)

@@ -66,7 +66,9 @@ def spare_node(session: Session) -> Iterator[Row]:
     journal = read_lines(folder / "run/journal.jsonl")
     plans = [line for line in journal if line["event"] == "plan"]
     gpus = [str(member).partition("#")[0] for member in plans[-1]["slots"].values()]
-    what = f"the TP group continues on the spare node{', with Userbuffers' * overlaps}"
+    what = "the TP group continues on the spare node"
+    if overlaps:
+        what += ", with Userbuffers"
     # On NVL72, both nodes are in one domain, so the surviving rank may stay.
     has_fabric = any(line["event"] == "nvlink_domain" for line in journal)
     holds = len(plans) == 2 and (gpus == ["node1/0", "node1/1"] or has_fabric)

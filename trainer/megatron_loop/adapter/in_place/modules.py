@@ -86,7 +86,7 @@ class Modules:
     @contextmanager
     def lasting(self, *, everywhere: bool) -> Iterator[None]:
         """Keep the changes of the `with` block to the modules that are reset, or to all."""
-        records = self._reset + self._patchable * everywhere
+        records = self._reset + self._patchable if everywhere else self._reset[:]
         before = {names: changes for names in records if (changes := names.changes())}
         added = [(items, items.added()) for items in self._containers]
         try:

@@ -107,7 +107,9 @@ class Sums:
         The metrics are token counts and losses.
         """
         tensor, data, replicas = _ranks()
-        return [self._losses, *self._experts * (tensor == 0)] if data == replicas - 1 else []
+        if data != replicas - 1:
+            return []
+        return [self._losses, *self._experts] if tensor == 0 else [self._losses]
 
     def clear(self) -> None:
         """Reset the summed token counts and losses for a new step."""

@@ -215,7 +215,7 @@ class PaddedModel:
             given[name] = pad(real, (0, length + added - real.shape[-1]), value=value)
         # Context-parallel attention reads no mask.
         if context == 1 and (mask := given.get("attention_mask")) is not None:
-            queries = added * (mask.shape[-2] == length)
+            queries = added if mask.shape[-2] == length else 0
             given["attention_mask"] = pad(pad(mask, (0, added), value=True), (0, 0, 0, queries))
         if packed is not None:
             given["packed_seq_params"] = _with_last_document(packed, added * context)

@@ -302,7 +302,9 @@ def _own_functions(module: nn.Module, method: str) -> list[Any]:
     loaders = _unbound(module._load_from_state_dict), _unbound(module.load_state_dict)
     loose = {*chain(*map(_assigned_by, loaders)), *module._non_persistent_buffers_set}
     names = getattr(getattr(inspect.unwrap(function), "__code__", None), "co_names", ())
-    return [function] * any(n in loose or isinstance(vars(module).get(n), Tensor) for n in names)
+    if any(n in loose or isinstance(vars(module).get(n), Tensor) for n in names):
+        return [function]
+    return []
 
 
 @cache

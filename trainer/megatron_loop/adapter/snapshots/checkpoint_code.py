@@ -61,7 +61,8 @@ def _parsed(code: CodeType, file: str) -> list[ast.AST]:
         length += 1
     text = "".join(lines[:length])
     # The nodes keep their line numbers in the file.
-    start = "if True:" * text[:1].isspace() + "\n" * (code.co_firstlineno - 1)
+    start = "if True:" if text[:1].isspace() else ""
+    start += "\n" * (code.co_firstlineno - 1)
     try:
         return [*ast.parse(start + text).body]
     except SyntaxError:

@@ -22,5 +22,5 @@ def state_bytes_per_element(optimizer: Any, weight: Tensor) -> int:
     if "betas" not in defaults:
         # SGD and Muon.
         for name in defaults.keys() & {"momentum", "momentum_beta"}:
-            return weight.itemsize * bool(defaults[name])
+            return weight.itemsize if defaults[name] else 0
     return 2 * torch.float32.itemsize

@@ -107,7 +107,7 @@ def suspect_code(
     nodes = ast.walk(calls.original(name) or ast.Pass())
     first = next((it.arg for it in nodes if isinstance(it, ast.arg)), "")
     try:
-        result = calls.call(function, [_PLAIN] * (first == "iteration"), {}, _MEGATRONS)
+        result = calls.call(function, [_PLAIN] if first == "iteration" else [], {}, _MEGATRONS)
     except _Suspect as suspect:
         return str(suspect) or "code without readable source"
     except Exception as error:  # An odd object of the script must not stop the job.

@@ -90,7 +90,7 @@ class JointWrite:
 
     def meet(self) -> None:
         """Wait for all ranks, and leave the work if storage has failed on one of them."""
-        if self._is_abandoned or self._agree([FAILED] * (self.problem is not None)):
+        if self._is_abandoned or self._agree([FAILED] if self.problem is not None else []):
             self._is_abandoned = True
             raise _Abandoned
 
