@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.trainer.burn_in.pair_rank import MESSAGE_BYTES, PairRank
+from everstep.trainer.burn_in.pair_spec import PairRank
 
 REPEATS: Final = 20
 """Each takes under a millisecond, so one busy host easily delays a few."""
@@ -21,7 +21,7 @@ ROOM_BYTES: Final = 2 << 30
 """The GPU memory that NCCL may need. A lack of it must not pass for a broken link."""
 
 
-def time_all_reduce(own: PairRank, on_start: Callable[[], None]) -> float:
+def time_all_reduce(own: PairRank, message_bytes: int, on_start: Callable[[], None]) -> float:
     """Return the seconds of the fastest of a few all-reduces.
 
     Calls `on_start` once all ranks have their GPU. Only later errors say something about the
@@ -31,7 +31,7 @@ def time_all_reduce(own: PairRank, on_start: Callable[[], None]) -> float:
     connection = RendezvousStore(own.rendezvous, 2 * own.seconds, own.token)
     store = dist.PrefixStore(own.prefix, connection)
     try:
-        data = _allocate(own.gpu)
+        data = _allocate(own.gpu, message_bytes)
     except Exception as error:
         store.set("start", f"{own.name} cannot take part: {error}")
         raise
@@ -54,12 +54,12 @@ def time_all_reduce(own: PairRank, on_start: Callable[[], None]) -> float:
     return min(times)
 
 
-def _allocate(gpu: int) -> torch.Tensor:
+def _allocate(gpu: int, message_bytes: int) -> torch.Tensor:
     torch.cuda.set_device(gpu)
     free, _ = torch.cuda.mem_get_info()
     if free < ROOM_BYTES:
         raise RuntimeError(f"GPU {gpu} has {free >> 20} MiB free, and needs {ROOM_BYTES >> 20}")
-    return torch.empty(MESSAGE_BYTES // 4, dtype=torch.float32, device="cuda")
+    return torch.empty(message_bytes // 4, dtype=torch.float32, device="cuda")
 
 
 def _meet(store: dist.Store, key: str, size: int) -> None:

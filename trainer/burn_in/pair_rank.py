@@ -9,35 +9,17 @@ import os
 import signal
 import traceback
 from contextlib import suppress
-from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
 from everstep.elastic.linux.stacks import die_after
 from everstep.health.classify import describe_exit
 from everstep.health.formatting import duration
+from everstep.trainer.burn_in.pair_spec import PairRank
 
 MESSAGE_BYTES: Final = 32 << 20
 """Enough for NCCL to use all its channels, and so the network adapter of every GPU."""
 MAX_ERROR_LENGTH: Final = 500
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PairRank:
-    """One of `size` ranks, which meet under `prefix` in the store at `rendezvous`.
-
-    They have `seconds` to meet, and as long again for NCCL. Errors call this one by its `name`.
-    """
-
-    name: str
-    gpu: int
-    rank: int
-    size: int
-    rendezvous: str
-    prefix: str
-    seconds: float
-    token: str = ""
-    avoids_nvlink: bool = False
 
 
 class Timing(NamedTuple):
@@ -69,7 +51,7 @@ def run_rank(parent: Connection, own: PairRank) -> None:
     if own.avoids_nvlink:
         os.environ["NCCL_MNNVL_ENABLE"] = "0"
     try:
-        parent.send(Timing(time_all_reduce(own, on_start)))
+        parent.send(Timing(time_all_reduce(own, MESSAGE_BYTES, on_start)))
     except Exception as error:
         traceback.print_exc()
         text = " ".join(str(error).split())[:MAX_ERROR_LENGTH] or repr(error)

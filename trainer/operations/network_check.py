@@ -27,7 +27,8 @@ from everstep.health.probes.nvml import nvlink_domain
 from everstep.trainer.burn_in import pair_rank
 from everstep.trainer.burn_in.findings import Finding, Outcome
 from everstep.trainer.burn_in.in_use import why_in_use
-from everstep.trainer.burn_in.pair_rank import PairRank, Timing
+from everstep.trainer.burn_in.pair_rank import Timing
+from everstep.trainer.burn_in.pair_spec import PairRank
 from everstep.trainer.operations import node_group
 
 CHECK = "network"

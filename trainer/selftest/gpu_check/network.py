@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 
-from everstep.trainer.burn_in.pair_rank import PairRank, last_report, run_rank
+from everstep.trainer.burn_in.pair_rank import last_report, run_rank
+from everstep.trainer.burn_in.pair_spec import PairRank
 from everstep.trainer.selftest.gpu_check import remedies
 from everstep.trainer.selftest.gpu_check.session import Row, Session, needs, promise
 from everstep.trainer.selftest.ranks import give
