@@ -30,6 +30,7 @@ from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.health.events import DeviceId
 from everstep.trainer.megatron_loop.adapter.preloading import changes_since
 from everstep.trainer.megatron_loop.worker import early, shared_imports
+from everstep.trainer.model import reader
 from everstep.trainer.script import snapshot
 from everstep.trainer.script.snapshot import Import, Snapshot, Stamp
 
@@ -41,8 +42,6 @@ LATE_VARIABLES: Final = {
     "SLURM_PTY_PORT",
 }
 """The variables that the launcher changes later, and that no import reads."""
-MAX_SECONDS: Final = 900.0
-"""The longest head start. A spare node may wait for days, in which the packages may change."""
 
 
 class HeadStart:
@@ -160,7 +159,7 @@ def importing_ahead(find_run_dir: Callable[[], Path | None], gpus: int) -> Itera
     def guess() -> None:
         begun.guess(last_code(find_run_dir), gpus)
 
-    expiry = threading.Timer(MAX_SECONDS, begun.end)
+    expiry = threading.Timer(reader.MAX_SECONDS, begun.end)
     current = begun
     try:
         expiry.start()

@@ -66,7 +66,6 @@ from everstep.trainer.megatron_loop.metrics.step_reports import StepReports, rea
 from everstep.trainer.megatron_loop.rank.recovery_check import RecoveryCheck
 from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestCheck
 from everstep.trainer.megatron_loop.reruns.diagnosis import Verdict
-from everstep.trainer.megatron_loop.reruns.policy import Policy
 from everstep.trainer.megatron_loop.reruns.reruns import Reruns
 from everstep.trainer.megatron_loop.reruns.suspect_steps import SuspectSteps, Withheld
 from everstep.trainer.megatron_loop.reruns.vetoes import Vetoes
@@ -174,7 +173,7 @@ class Steps:
         self._vetoes = Vetoes(assignment.world_size, len(assignment.replica_groups))
         self._vetoes.is_ending = bool(assignment.save_request and assignment.save_request.last)
         self._reruns.why_inexact = lambda: self._vetoes.why_inexact(self._state)
-        policy = Policy(assignment.config.rerun, assignment.config.spike.patience)
+        policy = self._reruns.policy
         self._suspects = SuspectSteps(votes, policy, self._objection_to, self._veto, self._vetoed)
         self._last_veto = ""
         self._next_kept_evaluation = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 from everstep.trainer.megatron_loop.adapter import hooks
@@ -21,7 +20,8 @@ class Evidence:
     def __init__(self, assignment: Assignment, guest_results: GuestResults) -> None:
         self._assignment = assignment
         self._guest_results = guest_results
-        self._measures_until = -math.inf
+        self._measures_until = assignment.snapshots.watch_until
+        """Until then, local gradient norms are computed, so that an error names its replica."""
         self._local = LocalResults(self._is_measured)
         hooks.attach(self._local)
 
@@ -29,10 +29,6 @@ class Evidence:
     def held_error(self) -> RuntimeError | None:
         """The error that Megatron would have raised on this rank for a NaN in the latest step."""
         return self._local.error
-
-    def measure_for(self, seconds: float) -> None:
-        """Compute local gradient norms for so long, so that the next error names its replica."""
-        self._measures_until = self._assignment.spec.clock.now() + seconds
 
     def of(self, step: int) -> list[ReplicaResult]:
         """Return the results of one of the last two steps. All ranks must call this."""

@@ -82,12 +82,11 @@ class Reruns:
         config = assignment.config
         listed = merged(Range(step, step + 1) for step in config.data.leave_out)
         skipped = [part for whole in plan.left_out for part in subtract(whole, listed)]
-        self._policy = Policy(config.rerun, config.spike.patience, skipped)
+        self.policy = Policy(config.rerun, config.spike.patience, skipped)
         self._judges_losses = config.rerun.judges_losses
         self.why_inexact: Callable[[], str] = str
         """Returns how a recovery may change this rank's samples or random numbers, or ""."""
         self.evidence = Evidence(assignment, guest_results)
-        self.evidence.measure_for(assignment.snapshots.watch_until - assignment.spec.clock.now())
 
     def _pending_at(self, step: int) -> PendingRerun | None:
         pending_rerun = self._assignment.plan.pending_rerun
@@ -135,7 +134,7 @@ class Reruns:
         is_on_the_way = plan.pending_rerun is not None and step < plan.pending_rerun.step
         if is_on_the_way and not (self._has_snapshot or reading.wants_rerun):
             return None
-        return self._policy.at_first_sight(reading, can_repeat=can_repeat)
+        return self.policy.at_first_sight(reading, can_repeat=can_repeat)
 
     def step_logged(self, step: int) -> None:
         """Judge a step if it is a rerun. If it must be abandoned, this never returns."""
@@ -144,7 +143,7 @@ class Reruns:
         reading = self._steps.newest_reading()
         assert reading is not None
         run = self._repeated_run(step, reading)
-        if found := decide(run, step, pending_rerun, self._policy):
+        if found := decide(run, step, pending_rerun, self.policy):
             kind = reading.kind or pending_rerun.kind
             self._conclude(self._narrowed(found, kind), reading._replace(kind=kind), run)
 
@@ -200,7 +199,7 @@ class Reruns:
             rejecting=tuple(ranks.values()),
             knows_history=self._has_snapshot,
         )
-        found = decide(run, step, pending_rerun, self._policy)
+        found = decide(run, step, pending_rerun, self.policy)
         if found is not None:
             found = self._narrowed(found, kind)
         if found is not None and self._assignment.reports_for_all:
