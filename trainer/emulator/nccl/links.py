@@ -187,10 +187,10 @@ class Links:
         poll = select.poll()
         poll.register(self._interrupted, select.POLLIN)
         for link in {*readers, *writers}:
-            events = select.POLLIN if link in readers else 0
+            mask = select.POLLIN if link in readers else 0
             if link in writers:
-                events |= select.POLLOUT
-            poll.register(link, events)
+                mask |= select.POLLOUT
+            poll.register(link, mask)
         limit = None if deadline is None else max(0, deadline - time.monotonic()) * 1000
         events = dict(poll.poll(limit))
         if not events:
