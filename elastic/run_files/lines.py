@@ -5,6 +5,9 @@ Readers skip a torn line, and the next append removes it first. A last line that
 break is complete, and gets one. Any other invalid line was damaged by something else. It is
 reported, and the reader's caller decides how to proceed.
 
+A failed file system can leave gigabytes of zeros without a line break. Readers take such a line in
+pieces of `MAX_LINE_BYTES`, which count as damaged.
+
 The file is opened separately for each appended line. An error that the system reports only on
 close, as network file systems and quotas do, therefore belongs to that line. A deleted file or
 directory is also recreated with the next line.
@@ -40,6 +43,8 @@ DICTS: tuple[type, ...] = (dict, dict[str, Any])
 RECENT_LINES = 200
 """How far from the end of a file a line may be out of order. A leader that stalled in a write can
 append its line after those of its successor."""
+MAX_LINE_BYTES = 64 << 20
+"""The length from which a line is damaged. The longest real lines are the plans of large jobs."""
 _BLOCK_BYTES = 64 << 10
 _FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
 _DECODER = msgspec.json.Decoder()
@@ -51,6 +56,19 @@ class DamagedFile(ValueError):
 
 def _refuse(damage: DamagedFile) -> None:
     raise damage
+
+
+def too_long(where: str) -> DamagedFile:
+    """Return the error for a line that has no end within `MAX_LINE_BYTES`."""
+    return DamagedFile(
+        f"{where}: This line is longer than {MAX_LINE_BYTES >> 20} MiB, so the file is damaged. "
+        "Remove the line, or restore the file from a copy."
+    )
+
+
+def lines_forward(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the lines from a file's position on. One that is too long comes in pieces."""
+    return iter(lambda: file.readline(MAX_LINE_BYTES), b"")
 
 
 def read_lines(
@@ -72,10 +90,16 @@ def read_lines(
         return
     with file:
         offset = file.seek(start) if start else 0
-        for number, line in enumerate(file, start=1):
+        for number, line in enumerate(lines_forward(file), start=1):
             if offset >= stop:
                 return
             where = f"{path}, byte {offset}" if start else f"{path}, line {number}"
+            if len(line) == MAX_LINE_BYTES and not line.endswith(b"\n"):
+                on_damage(too_long(where))
+                if not path.is_file():
+                    return  # A device such as /dev/zero has no next line.
+                offset = _skip_line(file)
+                continue
             offset += len(line)
             text = line.rstrip()
             if not text:
@@ -89,8 +113,19 @@ def read_lines(
             yield number, record
 
 
+def _skip_line(file: BinaryIO) -> int:
+    """Move past the rest of the current line, and return the new offset."""
+    while True:
+        piece = file.readline(_BLOCK_BYTES)
+        if not piece or piece.endswith(b"\n"):
+            return file.tell()
+
+
 def lines_backward(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
-    """Yield the lines of a file from the last to the first, each with its offset."""
+    """Yield the lines of a file from the last to the first, each with its offset.
+
+    One that is too long comes in pieces.
+    """
     end = file.seek(0, os.SEEK_END)
     size = _BLOCK_BYTES
     while end:
@@ -99,7 +134,9 @@ def lines_backward(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
         # Another process may have cut the file meanwhile.
         end = start + sum(map(len, lines))
         whole = lines[1:] if start else lines
-        if not whole:
+        if not whole and size >= MAX_LINE_BYTES:
+            whole = lines
+        elif not whole:
             size *= 2
         for line in reversed(whole):
             end -= len(line)
@@ -226,7 +263,7 @@ class LineFile:
         with self._open_file(self._path) as file:
             reader = io.BufferedReader(file)
             end = reader.seek(start_of_recent(reader, is_first))
-            for line in reader:
+            for line in lines_forward(reader):
                 if is_first(line):
                     break
                 end += len(line)
@@ -280,12 +317,14 @@ def _repair_end(file: io.RawIOBase) -> None:
     if file.read(1) == b"\n":
         return
     reader = io.BufferedReader(file)
-    _, last = next(lines_backward(reader))
+    pieces = lines_backward(reader)
+    _, last = next(pieces)
+    start = next((offset + len(line) for offset, line in pieces if line.endswith(b"\n")), 0)
     reader.detach()
     try:
         parse(last, dict, "")
     except DamagedFile:
-        file.truncate(size - len(last))
+        file.truncate(start)
     else:
         file.seek(0, os.SEEK_END)
         _write(file, b"\n")

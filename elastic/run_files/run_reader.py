@@ -23,11 +23,10 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry, TakenBackEntry
 from everstep.elastic.run_files.lines import RECENT_LINES, read_backward
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
-from everstep.elastic.run_files.tail import Tail
+from everstep.elastic.run_files.tail import PART_BYTES, Tail
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile
 
-PART_BYTES = 256 << 10
 MOST_SKEW = 600.0
 """The largest expected difference between two hosts' clocks. Journal entries and steps that are
 further apart are ordered by their times alone."""
@@ -127,7 +126,8 @@ class RunReader:
         A list has consecutive steps that ran under the same plan. Only its first step can include
         validation or follow a checkpoint save. The notice of an uncommitted step comes last.
         """
-        self._journal.may_have_more = self._steps.may_have_more = True
+        self._journal.may_have_more = True
+        self._steps.may_have_more = True
         while True:
             for source in self._journal, self._steps:
                 if not source.waiting and source.may_have_more:
@@ -173,7 +173,8 @@ class RunReader:
     def _batch(self) -> Iterator[list[StepLine]]:
         waiting = self._steps.waiting
         first = waiting.popleft()
-        first.at = self._last_at = self._time_of(first)
+        first.at = self._time_of(first)
+        self._last_at = first.at
         if first.step <= self._newest:
             return
         lines = [first]
@@ -190,7 +191,8 @@ class RunReader:
             and not line.save_seconds
         ):
             lines.append(waiting.popleft())
-        self._newest, self._last_at = lines[-1].step, lines[-1].at
+        self._newest = lines[-1].step
+        self._last_at = lines[-1].at
         self._last_line = generation, self._newest
         yield lines
 
@@ -232,7 +234,10 @@ class _Source:
 
     def read_part(self) -> None:
         """Read the next chunk of the file, if there is any."""
-        self.waiting.extend(self.tail.read(PART_BYTES))
+        self.waiting.extend(self.tail.read_part(PART_BYTES))
+        while self.tail.has_more and not self.waiting:
+            # The whole part was damaged.
+            self.waiting.extend(self.tail.read_part(PART_BYTES))
         self.may_have_more = bool(self.waiting)
 
     @property

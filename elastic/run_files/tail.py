@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import threading
@@ -18,11 +19,13 @@ from everstep.elastic.protocol.journal.encoding import ENTRY_DECODER
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FaultInjectedEntry
 from everstep.elastic.run_files.lines import (
+    MAX_LINE_BYTES,
     RECENT_LINES,
     DamagedFile,
     lines_backward,
     parse,
     read_backward,
+    too_long,
 )
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS, TRAINED
@@ -36,6 +39,9 @@ steps are also read whenever the journal is."""
 KNOWN_BYTES = 64
 """The number of bytes at the end of a line by which the line is recognized. They suffice because
 they contain timestamps."""
+PART_BYTES = 256 << 10
+
+_log = logging.getLogger(__name__)
 
 
 def bytes_before(path: Path, offset: int) -> bytes:
@@ -69,6 +75,9 @@ class Tail:
         self._decoder: msgspec.json.Decoder[Any] = (
             ENTRY_DECODER if kind is JournalEntry else msgspec.json.Decoder(kind)
         )
+        self._is_in_long_line = False
+        self.has_more = False
+        """Whether the last part that was read has stopped short of the file's end."""
         self.offset = offset
         """The number of bytes that have been read."""
         # The last bytes before the offset. If they change, lines have been removed.
@@ -85,33 +94,44 @@ class Tail:
         tail.read()
         return tail
 
-    def read(self, part_bytes: int = -1) -> list[Any]:
-        """Return the file's new lines except damaged ones, or [] if the file cannot be read.
+    def read(self) -> list[Any]:
+        """Return the file's new lines except damaged ones, or [] if the file cannot be read."""
+        lines = self.read_part(PART_BYTES)
+        while self.has_more:
+            lines += self.read_part(PART_BYTES)
+        return lines
 
-        With `part_bytes`, read only that many bytes, plus the rest of the last line.
-        """
+    def read_part(self, part_bytes: int) -> list[Any]:
+        """Do what `read` does for only that many bytes, plus the rest of the last line."""
+        self.has_more = False
         try:
             with self._path.open("rb") as file:
                 if self._skips_to_end:
                     self.offset, self.last = _after_last(file, lambda _: True)
                     self._skips_to_end = False
                     return []
-                is_shorter = file.seek(0, os.SEEK_END) < self.offset
+                size = file.seek(0, os.SEEK_END)
                 file.seek(max(0, self.offset - len(self.last)))
-                if is_shorter or file.read(len(self.last)) != self.last:
+                if size < self.offset or file.read(len(self.last)) != self.last:
                     self.offset, self.last = _after_last(file, self._is_known_line)
                     file.seek(self.offset)
                 added = file.read(part_bytes)
                 if len(added) == part_bytes:
-                    added += file.readline()
+                    added += file.readline(MAX_LINE_BYTES)
         except FileNotFoundError:
             self._skips_to_end = False
             return []
         except OSError:
             return []
         whole = added[: added.rfind(b"\n") + 1]
-        self.offset += len(whole)
-        self.last = (self.last + whole[-KNOWN_BYTES:])[-KNOWN_BYTES:]
+        is_too_long = len(added) - len(whole) >= MAX_LINE_BYTES
+        if is_too_long and not self._is_in_long_line:
+            _log.warning("%s", too_long(f"{self._path}, byte {self.offset + len(whole)}"))
+        self._is_in_long_line = is_too_long
+        self.has_more = bool(whole or is_too_long) and self.offset + len(added) < size
+        consumed = added if is_too_long else whole
+        self.offset += len(consumed)
+        self.last = (self.last + consumed[-KNOWN_BYTES:])[-KNOWN_BYTES:]
         try:
             return self._decoder.decode_lines(whole)
         except (ValueError, RecursionError):

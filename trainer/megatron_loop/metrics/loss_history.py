@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from everstep.elastic.run_files.lines import DamagedFile, parse
+from everstep.elastic.run_files.lines import DamagedFile, lines_forward, parse
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.trainer.megatron_loop.adapter import library
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -102,7 +102,7 @@ def _read_lines(path: Path, steps: range) -> Iterator[_Line]:
 
         def lines_after(offset: int) -> Iterator[_Line]:
             file.seek(offset)
-            for text in islice(file, bool(offset), None):
+            for text in islice(lines_forward(file), bool(offset), None):
                 with suppress(DamagedFile):
                     yield parse(text, _Line, "")
 
