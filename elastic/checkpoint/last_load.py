@@ -44,6 +44,8 @@ class LastLoad(msgspec.Struct, frozen=True):
     """The sizes with which any snapshot since that load was taken."""
     data: list[str] = []
     """The blend's weights and fingerprints, if they are known and the command has --ckpt-step."""
+    run_dir: str = ""
+    """The job's run directory, for commands that are given only its --save."""
 
 
 def read_last_load(save: str) -> LastLoad | None:

@@ -237,6 +237,35 @@ async def is_stopped_by_user(store: Store, job: str) -> bool:
     return isinstance(request, StopRequested) and request.by_user
 
 
+async def nodes_on_host(store: Store, job: str, host: str) -> list[int]:
+    """Return the nodes whose agents now run on `host`, which may have or lack its domain.
+
+    The journal is not asked, because a number may have passed to another host since. Raises
+    ValueError unless exactly one host has that name.
+    """
+    found = await store.get_prefix(job_prefix(job))
+    if not found.values:
+        raise NoJob(f"The store has no job {job}.")
+    nodes: dict[str, list[int]] = {}
+    for message in messages_in(job, found.values):
+        if isinstance(message, Stop):
+            raise NoJob(over_message(job, message))
+        if isinstance(message, AgentRecord) and message.host:
+            nodes.setdefault(message.host, []).append(message.node)
+    if host in nodes:
+        return sorted(nodes[host])
+    similar = sorted(it for it in nodes if it == host.split(".")[0] or it.split(".")[0] == host)
+    if len(similar) > 1:
+        raise ValueError(f"{host} may mean {' or '.join(similar)}. Give the full name.")
+    if not similar:
+        hosts = ", ".join(few(sorted(nodes))) or "none"
+        raise ValueError(
+            f"Job {job} has no agent on a host named {host} (its hosts: {hosts}). Give one of its "
+            "hosts, or the node's number, such as 3 for node3."
+        )
+    return sorted(nodes[similar[0]])
+
+
 async def request_drain(store: Store, job: str, node: int, reason: str) -> None:
     """Ask the leader of `job` to move the work off `node`.
 

@@ -14,7 +14,12 @@ import typer
 
 from everstep.elastic.config.paths import located
 from everstep.health.formatting import counted
-from everstep.trainer.cli.options import AsJson, refuse, refusing
+from everstep.trainer.cli.options import (
+    AsJson,
+    ExistingRun,
+    refuse,
+    refusing,
+)
 from everstep.trainer.config.frozen_notes import FROZEN
 from everstep.trainer.launch.exit_codes import ExitCode
 
@@ -300,7 +305,7 @@ def inspect(
 
 @app.command()
 def batch(
-    run_dir: Annotated[Path, typer.Argument(metavar="RUN", help="The run directory.")],
+    run_dir: ExistingRun,
     iteration: Annotated[
         int,
         typer.Option(

@@ -14,7 +14,9 @@ import typer
 
 from everstep.trainer.cli.options import (
     AsJson,
+    ExistingRun,
     Overrides,
+    find_run,
     load_job,
     refuse,
     refusing,
@@ -33,7 +35,7 @@ Yes = Annotated[
 
 
 def inject(
-    run_dir: Annotated[Path, typer.Argument(help="The directory of a running job.")],
+    run_dir: ExistingRun,
     kind: Annotated[
         str,
         typer.Argument(
@@ -139,6 +141,7 @@ def chaos(
         Path,
         typer.Argument(
             metavar="CONFIG|RUN_DIR",
+            callback=find_run,
             help="A job file to start on this machine, or the directory of a running job. A job "
             "that this command starts has short quarantines, and is saved and stopped at the end.",
         ),

@@ -9,15 +9,17 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from everstep.trainer.cli.options import (
     ConfigFile,
     FaultsFile,
     NewStage,
     Overrides,
+    RunOrJobFile,
     Slurm,
     load_running_job,
     own_allocation,
@@ -32,12 +34,6 @@ if TYPE_CHECKING:
     from everstep.elastic.faults.schema import Fault
     from everstep.trainer.config.run import RunConfig
 
-RunningJob = Annotated[
-    Path,
-    typer.Argument(
-        help="The run directory of a multi-node job, or a job file that sets store.endpoints."
-    ),
-]
 Linger = Annotated[
     bool,
     typer.Option(
@@ -228,7 +224,7 @@ def agent(
 
 
 def stop(
-    run: RunningJob,
+    run: RunOrJobFile,
     overrides: Overrides = None,
     wait: Annotated[
         bool,
@@ -275,9 +271,14 @@ def stop(
 
 
 def drain(
-    run: RunningJob,
+    run: RunOrJobFile,
     node: Annotated[
-        int, typer.Argument(help="The number of the node, counted from 0.", show_default=False)
+        str,
+        typer.Argument(
+            help="The node's number, counted from 0, or its host name as `everstep status` "
+            "shows it. A host name stands for all of the job's nodes on that host.",
+            show_default=False,
+        ),
     ],
     reason: Annotated[
         str, typer.Option(help="The reason to record in the job's journal.", show_default=False)
@@ -297,9 +298,20 @@ def drain(
 
     loaded = load_running_job(run, overrides or [])
     with refusing(ValueError, RuntimeError, OSError):
-        drain_node(loaded, node, "" if undo else reason)
-    asked = f"return node{node} to service" if undo else f"drain node{node}"
+        nodes = drain_node(loaded, node, "" if undo else reason)
+    names = ", ".join(f"node{number}" for number in nodes)
+    asked = f"return {names} to service" if undo else f"drain {names}"
     typer.echo(f"Asked job {loaded.job} to {asked}. Follow it with `everstep status`.")
+
+
+class WithSbatchOptions(TyperCommand):
+    """A command that passes the options that it does not know on to sbatch."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Take -h only as a word of its own, since the parser would also find it in -pbatch."""
+        ctx.ignore_unknown_options = True
+        ctx.help_option_names = ["--help"]
+        return super().parse_args(ctx, ["--help" if word == "-h" else word for word in args])
 
 
 def slurm(

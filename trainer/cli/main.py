@@ -29,7 +29,10 @@ from everstep.trainer.cli.health import app as health
 from everstep.trainer.cli.megatron import megatron
 from everstep.trainer.cli.options import (
     TORCHRUN,
+    ExistingRun,
     Overrides,
+    RunOrJobFile,
+    find_run,
     load_running_job,
     refuse,
     refusing,
@@ -58,6 +61,7 @@ app = typer.Typer(
     name="everstep",
     cls=GroupedCommands,
     no_args_is_help=True,
+    context_settings={"help_option_names": ["--help", "-h"]},
     rich_markup_mode="markdown",  # fills the lines of a paragraph
     add_completion=False,
     pretty_exceptions_enable=False,
@@ -117,8 +121,11 @@ app.command(
 
 @app.command()
 def compare(
-    run_a: Annotated[Path, typer.Argument(help="The run directory.")],
-    run_b: Annotated[Path, typer.Argument(help="The directory of another run of the same job.")],
+    run_a: ExistingRun,
+    run_b: Annotated[
+        Path,
+        typer.Argument(callback=find_run, help="The directory of another run of the same job."),
+    ],
     tolerance: Annotated[
         float,
         typer.Option(help="The largest difference between two losses that still counts as equal."),
@@ -147,13 +154,7 @@ def compare(
 
 @app.command()
 def status(
-    job: Annotated[
-        Path,
-        typer.Argument(
-            metavar="RUN_DIR|CONFIG",
-            help="A run directory, or a job file that sets store.endpoints.",
-        ),
-    ],
+    job: RunOrJobFile,
     overrides: Overrides = None,
     watch: Annotated[
         bool,
@@ -229,11 +230,13 @@ def status(
 
 @app.command()
 def report(
-    run_dir: Annotated[Path, typer.Argument(help="The run directory.")],
+    run_dir: ExistingRun,
     output: Annotated[Path, typer.Option(help="The HTML file to write.")] = Path("report.html"),
     compare: Annotated[
         Path | None,
-        typer.Option(help="The directory of another run of the job, to add to the charts."),
+        typer.Option(
+            callback=find_run, help="The directory of another run of the job, to add to the charts."
+        ),
     ] = None,
 ) -> None:
     """Write an HTML report of a run's loss, throughput, goodput and failures.
@@ -300,7 +303,7 @@ for command in (
     simulate,
 ):
     app.command()(command)
-app.command(context_settings={"ignore_unknown_options": True})(hosts.slurm)
+app.command(cls=hosts.WithSbatchOptions)(hosts.slurm)
 checkpoint.command()(export)
 app.add_typer(model, name="model", help="Check that a model can be trained with uneven shards.")
 app.add_typer(data, name="data", help="Tokenize text into datasets, and inspect them.")

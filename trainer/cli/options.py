@@ -40,6 +40,28 @@ def path(text: str) -> Path:
     return Path(text)
 
 
+def find_run(given: Path | None) -> Path | None:
+    """Replace a --save directory with its run directory, for a parameter that names a run.
+
+    The option --run-dir does not use this callback, because it says where a job writes.
+    """
+    if given is None:
+        return None
+    from everstep.trainer.operations.find_run import find_run_dir
+
+    return find_run_dir(given)
+
+
+RUN_OR_SAVE = "The job's run directory or --save directory"
+ExistingRun = Annotated[Path, typer.Argument(callback=find_run, help=f"{RUN_OR_SAVE}.")]
+RunOrJobFile = Annotated[
+    Path,
+    typer.Argument(
+        metavar="RUN_DIR|CONFIG",
+        callback=find_run,
+        help=f"{RUN_OR_SAVE}, or a job file that sets store.endpoints.",
+    ),
+]
 ConfigFile = Annotated[Path, typer.Argument(parser=path, help="The job file, in YAML.")]
 Overrides = Annotated[
     list[str] | None,
@@ -92,6 +114,10 @@ def load_running_job(config: Path, overrides: list[str]) -> RunConfig:
     from everstep.trainer.launch.shared_job import for_command
 
     with refusing(ValueError, RuntimeError, OSError):
+        if config.is_dir() and not (config / "config.yaml").exists():
+            from everstep.trainer.views.status import open_run
+
+            open_run(config)  # This says what the directory has instead of a run.
         written = load_as_written(config / "config.yaml" if config.is_dir() else config, overrides)
         return for_command(written) if isinstance(written, ShortJob) else written
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from everstep.trainer.cli.options import refusing
+from everstep.trainer.cli.options import ExistingRun, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 MOST_STEPS = 50
@@ -17,9 +16,7 @@ step."""
 
 
 def profile(
-    run_dir: Annotated[
-        Path, typer.Argument(help="The directory of a running job.", show_default=False)
-    ],
+    run_dir: ExistingRun,
     steps: Annotated[
         int, typer.Option(min=1, max=MOST_STEPS, help="The number of iterations to record.")
     ] = 3,

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import re
 import time
-from pathlib import Path
 from typing import Annotated
 from uuid import uuid4
 
 import typer
 
-from everstep.trainer.cli.options import refuse, refusing
+from everstep.trainer.cli.options import ExistingRun, refuse, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def rollback(
-    run_dir: Annotated[
-        Path,
-        typer.Argument(help="The directory of a running or a stopped job.", show_default=False),
-    ],
+    run_dir: ExistingRun,
     to: Annotated[
         int | None,
         typer.Option(

@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
 from typing import Annotated
 from uuid import uuid4
 
 import typer
 
-from everstep.trainer.cli.options import Overrides, load_running_job, refuse, refusing
+from everstep.trainer.cli.options import (
+    Overrides,
+    RunOrJobFile,
+    load_running_job,
+    refuse,
+    refusing,
+)
 from everstep.trainer.launch.exit_codes import ExitCode
 
 
 def scale(
-    run: Annotated[
-        Path,
-        typer.Argument(
-            help="The directory of a running job, or a job file that sets store.endpoints.",
-            show_default=False,
-        ),
-    ],
+    run: RunOrJobFile,
     replicas: Annotated[
         str,
         typer.Option(

@@ -12,7 +12,14 @@ from typing import Annotated
 import typer
 from typer import Option
 
-from everstep.trainer.cli.options import ConfigFile, Overrides, load_job, refuse, refusing
+from everstep.trainer.cli.options import (
+    ConfigFile,
+    Overrides,
+    find_run,
+    load_job,
+    refuse,
+    refusing,
+)
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.views.console import console
 
@@ -142,8 +149,9 @@ def simulate(
     calibrate: Annotated[
         Path | None,
         Option(
+            callback=find_run,
             help="Take the costs from a file with the output of `everstep verify --json`, or from "
-            "the run directory of a job that has recovered from failures."
+            "the run directory of a job that has recovered from failures.",
         ),
     ] = None,
     verify: Annotated[
@@ -247,7 +255,8 @@ def simulate(
     sources = dict.fromkeys(given, f"measured in {calibrate}")
     for name, _, value in (pair.partition("=") for pair in cost or ()):
         try:
-            given[name], sources[name] = float(value), "from --cost"
+            given[name] = float(value)
+            sources[name] = "from --cost"
         except ValueError:
             refuse(f"--cost {name}={value}: Write a name and a number, such as restart=600.")
     config = load_job(job, overrides or [], None)[0]

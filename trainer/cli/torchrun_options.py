@@ -106,7 +106,7 @@ def _has_other_options(args: Sequence[str], takes_value: Mapping[str, bool]) -> 
     """Return whether an option or value before the script's name needs torchrun's own parser."""
     words = iter(args)
     for word in words:
-        if not word.startswith("-") or word in ("--", "--help"):
+        if not word.startswith("-") or word in ("--", "--help", "-h"):
             break
         name, has_value, value = word.partition("=")
         if name not in takes_value:

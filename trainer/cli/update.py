@@ -8,14 +8,12 @@ from uuid import uuid4
 
 import typer
 
-from everstep.trainer.cli.options import refusing
+from everstep.trainer.cli.options import ExistingRun, refusing
 from everstep.trainer.config.frozen_notes import FROZEN
 
 
 def update(
-    run_dir: Annotated[
-        Path, typer.Argument(help="The directory of a running job.", show_default=False)
-    ],
+    run_dir: ExistingRun,
     arguments: Annotated[
         list[str] | None,
         typer.Argument(

@@ -19,7 +19,7 @@ from everstep.elastic.controller.events import Finish
 from everstep.elastic.launch.joining import next_launch, stored_relaunch
 from everstep.elastic.launch.signals import on_stop_signals, outlive_terminal
 from everstep.elastic.launch.start_watch import StartWatch
-from everstep.elastic.launch.stored_job import end_job, request_drain
+from everstep.elastic.launch.stored_job import end_job, nodes_on_host, request_drain
 from everstep.elastic.linux.file_systems import has_hard_links
 from everstep.elastic.linux.system_calls import end_with
 from everstep.elastic.protocol.messages import Relaunch, Stop
@@ -253,21 +253,27 @@ def stop_job(
     asyncio.run(end())
 
 
-def drain_node(config: RunConfig, node: int, reason: str) -> None:
-    """Ask a job to move its work off `node`. An empty `reason` returns the node to service.
+def drain_node(config: RunConfig, node: str, reason: str) -> list[int]:
+    """Ask a job to move its work off `node`, a number or a host name. Return the nodes' numbers.
 
-    Raises ValueError if the job or the node does not exist, or if the store cannot be used.
+    An empty `reason` returns the node to service. Raises ValueError if the job or the node does not
+    exist, or if the store cannot be used.
     """
     from everstep.elastic.store.open import open_store
 
     _check_endpoints(config, "drain")
-    _check_node(config, node)
+    is_number = re.fullmatch(r"[+-]?\d+", node.strip())
+    if is_number:
+        _check_node(config, int(node))
 
-    async def ask() -> None:
+    async def ask() -> list[int]:
         async with open_store(config.store, Path(os.devnull)) as store:
-            await request_drain(store, config.job, node, reason)
+            numbers = [int(node)] if is_number else await nodes_on_host(store, config.job, node)
+            for number in numbers:
+                await request_drain(store, config.job, number, reason)
+            return numbers
 
-    asyncio.run(ask())
+    return asyncio.run(ask())
 
 
 async def _until_signal() -> None:
@@ -280,7 +286,7 @@ def _check_node(config: RunConfig, node: int) -> None:
     nodes = config.cluster.nodes
     most = nodes_for(config.cluster, config.parallel)
     if not 0 <= node < most:
-        optional = f", and up to {most} with parallel.max_replicas" * (most > nodes)
+        optional = f", and up to {most} with parallel.max_replicas" if most > nodes else ""
         raise ValueError(
             f"There is no node {node}. The job has cluster.nodes = {nodes}{optional}, numbered "
             "from 0."

@@ -16,6 +16,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.run_files.attention import attention_for
 from everstep.elastic.run_files.cached_stats import CachedStats
 from everstep.elastic.run_files.earlier_run import read_config
@@ -111,6 +112,8 @@ def open_run(run_dir: Path) -> RunReader:
         contents = f" The directory contains {', '.join(names[:10])}." if names else ""
         if runs := [str(run_dir / name) for name in names if (run_dir / name / JOURNAL).exists()]:
             contents = f" Did you mean {' or '.join(runs[:10])}?"
+        elif TRACKER in names:
+            contents = " Its checkpoints name no run that saves there. Give the job's --run-dir."
         elif not names or "logs" in names:
             contents += (
                 " If the job has just been launched, try again once it starts its workers. "
@@ -160,7 +163,9 @@ def watched(status: JobStatus, read: Callable[[], JobStatus]) -> Iterator[JobSta
     with Live(console=output, auto_refresh=False) as live:
         while True:
             step, progress = newest_step(status)
-            stats = line_of(progress, status.loop) or step_name(step, status.loop) * (step >= 0)
+            stats = line_of(progress, status.loop)
+            if not stats and step >= 0:
+                stats = step_name(step, status.loop)
             why = "" if status.condition is Condition.STEPPING else status.reason
             line = "  ".join(filter(None, (f"[{status.job}] {status.condition}", stats, why)))
             if output.is_interactive:

@@ -210,7 +210,18 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
     data = training_data(config.script.arguments) if config.megatron.load.step else []
     sizes = parallel_sizes(config)
     record = LastLoad(
-        flags, plan.generation, iteration, tracked, is_ordered, own, in_load, options, sizes, data
+        flags=flags,
+        generation=plan.generation,
+        iteration=iteration,
+        tracked=tracked,
+        is_ordered=is_ordered,
+        non_persistent=own,
+        in_load=in_load,
+        options=options,
+        parallel_sizes=sizes,
+        data=data,
+        # JSON cannot hold a path that is not UTF-8.
+        run_dir=str(assignment.logs.parent.absolute()).encode(errors="replace").decode(),
     )
     try:
         write_last_load(save, record)
