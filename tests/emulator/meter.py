@@ -35,7 +35,7 @@ NOT_PASSES = (
 )
 """Of the files in these two lists, the innermost one on the stack decides."""
 PROJECTS = ("everstep/", "megatron/")
-WRAPPERS = ("ntp/uneven/comm/stable_group.py", "ntp/uneven/comm/nccl.py")
+WRAPPERS = ("ntp/uneven/comm/stable_group.py", "ntp/uneven/comm/nccl.py", "tests/megatron/")
 
 Observer = ctypes.CFUNCTYPE(None, c_char_p, c_int64, c_int64, c_bool, c_int64)
 

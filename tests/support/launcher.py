@@ -319,3 +319,10 @@ def run_job(
 
 def _lines(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def lose(agent: Launch) -> None:
+    """Kill a node's command and all that it has started."""
+    for pid in [agent.process.pid, *agent.descendants()]:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)

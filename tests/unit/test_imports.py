@@ -1,7 +1,8 @@
 """The imports between the product's modules, read from their source.
 
 A name is imported from the module that defines it, so that a reader finds it in one hop, and no
-circle of imports leaves a module half made.
+circle of imports leaves a module half made. Tests share code through support modules, and do not
+import each other.
 """
 
 from __future__ import annotations
@@ -9,31 +10,13 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
+from source_trees import PACKAGES, PRODUCT, modules
 
-ROOT = Path(__file__).parents[2]
-PACKAGES = ("trainer", "elastic", "ntp", "health")
 IMPORTERS = (*PACKAGES, "benchmarks", "tests")
 EXPORTING_PACKAGES = ("everstep.elastic.protocol.messages",)
 """Packages that export the names that their own modules define."""
-
-
-def modules(*folders: str) -> dict[str, ast.Module]:
-    """Syntax trees by the names under which the modules are imported."""
-    found = {}
-    for folder in folders:
-        for path in sorted((ROOT / folder).rglob("*.py")):
-            parts = path.relative_to(ROOT).with_suffix("").parts
-            name = ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
-            if folder in PACKAGES:
-                name = f"everstep.{name}"
-            found[name] = ast.parse(path.read_text(encoding="utf-8"))
-    return found
-
-
-PRODUCT = modules(*PACKAGES)
 
 
 def names_bound(target: ast.expr) -> Iterator[str]:
@@ -121,3 +104,33 @@ def test_no_circle_of_imports() -> None:
         sorter.prepare()
     except CycleError as error:
         pytest.fail(f"modules import each other: {' -> '.join(error.args[1])}")
+
+
+def imported_test_files(tree: ast.Module) -> set[str]:
+    """The modules named test_* that a module imports anywhere, or takes a name from."""
+    names: set[str] = set()
+    for node in ast.walk(tree):
+        match node:
+            case ast.Import(names=aliases):
+                names.update(alias.name for alias in aliases)
+            case ast.ImportFrom(module=module, names=aliases):
+                names.update(f"{module}.{alias.name}" for alias in aliases)
+    names = {name for name in names if not name.startswith("everstep.")}
+    return {part for name in names for part in name.split(".") if part.startswith("test_")}
+
+
+@pytest.mark.parametrize(
+    "line", ["import test_a", "from tests.test_a import job", "def f(): from . import test_a as a"]
+)
+def test_each_form_of_importing_a_test_file_is_found(line: str) -> None:
+    assert imported_test_files(ast.parse(line)) == {"test_a"}
+
+
+def test_only_the_frozen_loops_tests_import_test_files() -> None:
+    importers = {
+        name: imported
+        for name, tree in modules("tests", "benchmarks").items()
+        if ".own_loop." not in name and ".ntp.uneven." not in name
+        if (imported := imported_test_files(tree))
+    }
+    assert not importers, "Move what tests share into a module such as tests/megatron/support/*.py"

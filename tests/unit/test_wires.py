@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
-from test_imports import PRODUCT
+from source_trees import PRODUCT
 
 from everstep.elastic.protocol.messages import AgentMessage
 from everstep.elastic.worker.link import Assigned

@@ -17,9 +17,9 @@ from everstep.elastic.run_files.not_started import why_not_started
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.kubernetes.drivers import gpus_of
 from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.megatron_job import EXAMPLE, INSTALL, TIMEOUT, UPGRADE
 from tests.e2e.kubernetes.programs import CommandFailed
 from tests.e2e.kubernetes.release import FIRST_VALUES, Release
-from tests.e2e.kubernetes.test_megatron_on_kube import EXAMPLE, INSTALL, TIMEOUT, UPGRADE
 from tests.emulator import ROOT
 from tests.gpu.conftest import _gpus  # noqa: F401
 

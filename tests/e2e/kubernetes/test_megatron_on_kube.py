@@ -5,9 +5,7 @@ etcd, and a third node for a pod that has to move.
 """
 
 import re
-import shlex
 from html import unescape
-from pathlib import Path
 
 import pytest
 
@@ -15,31 +13,14 @@ from everstep.elastic.store.job_clock import HostClocks
 from everstep.trainer.views.report import report
 from tests.e2e.kubernetes.drivers import Drivers
 from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.megatron_job import INSTALL, PODS, TIMEOUT, UPGRADE, VALUES
 from tests.e2e.kubernetes.programs import CommandFailed
-from tests.e2e.kubernetes.release import FIRST_VALUES, WAIT_SECONDS, Release
+from tests.e2e.kubernetes.release import WAIT_SECONDS, Release
 from tests.e2e.monitoring.panels import check_panels
 from tests.e2e.monitoring.servers import scraping
-from tests.emulator import ROOT
 from tests.gpu.conftest import _gpus  # noqa: F401
 
-INSTALL = "helm install run1 helm/everstep -f job-values.yaml"
-UPGRADE = "helm upgrade run1 helm/everstep -f job-values.yaml --timeout 30m"
-TIMEOUT = f"--timeout={WAIT_SECONDS}s"
 NODES = "a", "b", "c"
-PODS = "run1-agent", "run1-controller", "run1-etcd"
-EXAMPLE = shlex.split((ROOT / "examples/megatron_script/args.txt").read_text(), comments=True)
-VALUES = FIRST_VALUES | {
-    "nodes": 2,
-    "gpusPerNode": 2,
-    "script": str(Path(__file__).with_name("pretrain_paced.py")),
-    "args": f"""{shlex.join(EXAMPLE)} --num-layers 1 --micro-batch-size 1 --global-batch-size 4
-        --train-iters 100000 --lr-decay-style constant
-        --save /data/checkpoints --load /data/checkpoints --save-interval 100000""",
-    "job": {
-        # For so small a model, dropping the replica would be faster.
-        "megatron": {"damaged_replicas": "guest", "network_gbps": 1e12},
-    },
-}
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,8 @@ import pytest
 
 from tests.e2e.kubernetes.drivers import gpus_of
 from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.megatron_job import INSTALL, VALUES
 from tests.e2e.kubernetes.release import Release
-from tests.e2e.kubernetes.test_megatron_on_kube import INSTALL, VALUES
 from tests.gpu.conftest import _gpus  # noqa: F401
 
 pytestmark = pytest.mark.chaos

@@ -4,8 +4,8 @@ import pytest
 
 from tests.e2e.kubernetes.drivers import Drivers
 from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.megatron_job import INSTALL, PODS, VALUES
 from tests.e2e.kubernetes.release import Release
-from tests.e2e.kubernetes.test_megatron_on_kube import INSTALL, PODS, VALUES
 from tests.gpu.conftest import _gpus  # noqa: F401
 
 pytestmark = pytest.mark.chaos

@@ -13,10 +13,10 @@ import pytest
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.kubernetes.drivers import gpus_of
 from tests.e2e.kubernetes.kubelet import Kubelet
+from tests.e2e.kubernetes.megatron_job import EXAMPLE, TIMEOUT
 from tests.e2e.kubernetes.pod_logs import serving_logs
 from tests.e2e.kubernetes.programs import CommandFailed
 from tests.e2e.kubernetes.release import FIRST_VALUES, Release
-from tests.e2e.kubernetes.test_megatron_on_kube import EXAMPLE, TIMEOUT
 from tests.gpu.conftest import _gpus  # noqa: F401
 from tests.integration.helm.charts import CHART, merged
 

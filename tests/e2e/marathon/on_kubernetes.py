@@ -6,7 +6,7 @@ import psutil
 from kubernetes import client
 
 from everstep.elastic.run_files.tail import Tail
-from tests.e2e.kubernetes.test_megatron_on_kube import INSTALL, PODS
+from tests.e2e.kubernetes.megatron_job import INSTALL, PODS
 from tests.e2e.marathon.course import draw_schedule
 from tests.e2e.marathon.job import NODES
 from tests.e2e.marathon.troubles import kill_rank, kill_rank_in_save

@@ -12,7 +12,7 @@ import pytest
 
 from everstep.trainer.views.report import report
 from tests.e2e.monitoring.conftest import program
-from tests.unit.trainer.views.test_report import failure, plan, steps, write
+from tests.unit.trainer.views.report_runs import failure, plan, steps, write
 
 MEASURE = """
 <script>

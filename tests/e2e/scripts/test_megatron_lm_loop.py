@@ -15,7 +15,7 @@ import yaml
 
 from tests.add_ons import add_on, how_to_install
 from tests.e2e.scripts.command import run_script
-from tests.own_loop.scripts.test_megatron_lm import BASE, SCRIPT, STEPS
+from tests.e2e.scripts.focal_job import BASE, SCRIPT, STEPS
 from tests.run_settings import write_settings
 
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")

@@ -1,14 +1,12 @@
 """The job array of docs/slurm-reference.md replaces nodes from a real Slurm's queue."""
 
 import os
-import re
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, SETTINGS, has_gpus
+from tests.e2e.slurm.batch_scripts import FLAGS, array_script_of_the_manual, has_gpus
 from tests.e2e.torchrun.jobs import Job, until
-from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus
 from tests.gpu.stock_megatron.oracle import connections, words
@@ -22,22 +20,6 @@ NODES = 3
 @pytest.fixture
 def node_count():
     return NODES + 1
-
-
-def array_script_of_the_manual(program, nodes, settings=SETTINGS):
-    """The page's job array, for nodes with one GPU each."""
-    page = (ROOT / "docs/slurm-reference.md").read_text()
-    blocks = re.findall(r"```bash\n(.*?)```", page, re.S)
-    (script,) = (block for block in blocks if "--array" in block)
-    for old, new in {
-        "%32 --nodes=1 --gpus-per-node=8": f"%{nodes} --nodes=1 --gpus-per-node=1",
-        "--nnodes 32": f"--nnodes {nodes} {settings}",
-        "runs/gpt": "run",
-        "pretrain_gpt.py": str(program),
-    }.items():
-        assert old in script
-        script = script.replace(old, new)
-    return script
 
 
 @pytest.mark.chaos

@@ -6,8 +6,7 @@ import time
 import pytest
 
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS
-from tests.e2e.slurm.test_job_array import array_script_of_the_manual
-from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, has_gpus
+from tests.e2e.slurm.batch_scripts import FLAGS, array_script_of_the_manual, has_gpus
 from tests.e2e.torchrun.jobs import Job, until
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus

@@ -5,52 +5,21 @@
 
 import os
 import re
-from pathlib import Path
 
 import pytest
 
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.trainer.emulator import reports
-from tests.e2e.slurm.test_slurm import check_failed_for_good, ends, start_again, with_hold
+from tests.e2e.slurm.batch_scripts import FLAGS, STEPS, has_gpus, script_of_the_manual
+from tests.e2e.slurm.requeues import check_failed_for_good, ends, start_again, with_hold
 from tests.e2e.torchrun.jobs import Job, until
-from tests.emulator import ROOT
 from tests.emulator.environment import variables
 from tests.gpu.conftest import _gpus
-from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import connections, run_stock, words
 from tests.gpu.stock_megatron.results import reports_beyond, saved_tensors
 from tests.support.launcher import EVERSTEP
 
-__all__ = ["_gpus"]
-
-STEPS = 16
-FLAGS = (
-    SMALL,
-    TUNED,
-    LOCAL_LAYERS,
-    f"--train-iters {STEPS} --save-interval 100 --eval-interval 100",
-)
-# A rank that the test holds must not count as hung.
-SETTINGS = "--set health.progress_floor_seconds=600"
-
-
-@pytest.fixture
-def has_gpus():
-    return True
-
-
-def script_of_the_manual(nodes=2, spares=1):
-    """The page's first block, for nodes with one GPU each."""
-    script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
-    for old, new in {
-        "--nodes=32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
-        "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
-        "runs/gpt": "run",
-        "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),
-    }.items():
-        assert old in script
-        script = script.replace(old, new)
-    return script
+__all__ = ["_gpus", "has_gpus"]
 
 
 def test_a_job_ends_on_stock_bits_after_a_lost_node_and_a_requeue(slurm, tmp_path):

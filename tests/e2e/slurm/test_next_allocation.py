@@ -1,6 +1,5 @@
 """How soon a real Slurm continues a run under the scripts of docs/slurm.md. Nothing trains here."""
 
-import re
 import tempfile
 from itertools import pairwise
 from pathlib import Path
@@ -11,10 +10,9 @@ from everstep.elastic.allocation.node_membership import End
 from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm_job import END_FILE
 from everstep.trainer.launch.allocation_exit import tell_batch_script
+from tests.e2e.slurm.batch_scripts import chained, script_of_the_manual
 from tests.e2e.slurm.cluster import can_start, local_slurm
-from tests.e2e.slurm.test_megatron_on_slurm import script_of_the_manual
 from tests.e2e.torchrun.jobs import until
-from tests.emulator import ROOT
 
 pytestmark = pytest.mark.skipif(not can_start(), reason="needs root and make system-tools")
 
@@ -74,13 +72,6 @@ def test_twenty_early_requeues_in_a_row_all_start(slurm):
     print("Seconds between the starts:", gaps)
     assert max(gaps) < 90
     assert slurm.job(number)["JobState"] == "COMPLETED"
-
-
-def chained(script):
-    """Add the manual's lines for a chain to its script."""
-    lines = re.search(r"```bash\n(chain=.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
-    head, last_if, rest = script.rpartition("\nif ")
-    return f"{head}\n{lines}{last_if}{rest}"
 
 
 EXCLUDING = SAVED, Requeue(("ExcNodeList=n1",), is_early=True)

@@ -4,9 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.slurm.test_megatron_on_slurm import SETTINGS, has_gpus
-from tests.e2e.slurm.test_requeues import job, wait_for_steps
-from tests.e2e.slurm.test_slurm import ends
+from tests.e2e.slurm.batch_scripts import SETTINGS, has_gpus
+from tests.e2e.slurm.requeues import ends, job, wait_for_steps
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.conftest import _gpus
 

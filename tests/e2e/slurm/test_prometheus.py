@@ -8,7 +8,7 @@ import pytest
 from everstep.elastic.store.job_clock import HostClocks
 from tests.e2e.monitoring.panels import query_of
 from tests.e2e.monitoring.servers import free_ports, scraping
-from tests.e2e.slurm.test_slurm import ends, start_again
+from tests.e2e.slurm.requeues import ends, start_again
 from tests.e2e.torchrun.jobs import Job, until
 from tests.own_loop.jobs.paced import PACED
 from tests.support.launcher import EVERSTEP

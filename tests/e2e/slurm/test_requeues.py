@@ -1,7 +1,6 @@
 """With the batch script of docs/slurm.md, a job asks a real Slurm for its next allocation."""
 
 import json
-import os
 import shutil
 from datetime import datetime
 
@@ -9,33 +8,15 @@ import pytest
 
 from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.store.job_clock import HostClocks
-from tests.e2e.slurm.test_megatron_on_slurm import FLAGS, has_gpus, script_of_the_manual
-from tests.e2e.slurm.test_next_allocation import chained
-from tests.e2e.slurm.test_slurm import CHECK, ends
-from tests.e2e.torchrun.jobs import Job, until
-from tests.emulator.environment import variables
+from tests.e2e.slurm.batch_scripts import chained, has_gpus, script_of_the_manual
+from tests.e2e.slurm.requeues import ends, job, wait_for_steps
+from tests.e2e.torchrun.jobs import until
 from tests.gpu.conftest import _gpus
-from tests.gpu.stock_megatron.oracle import connections, words
 from tests.support.launcher import EVERSTEP
 
-__all__ = ["_gpus", "has_gpus"]
+__all__ = ["_gpus", "has_gpus", "job"]
 
 BY_THE_CLOCK = "the allocation is close to its time limit"
-
-
-@pytest.fixture
-def job(slurm, tmp_path):
-    """A run that is far from its end. A file NODE.broken fails the health check of a node."""
-    (tmp_path / "site_checks.py").write_text(CHECK)
-    fatal = "{name: no fans, severity: fatal, scope: node, kind: host}"
-    (tmp_path / "policy.yaml").write_text(f"conditions: {{check_failed: {fatal}}}")
-    slurm.environment |= variables(1) | connections()
-    slurm.environment |= {
-        "PATH": f"{EVERSTEP.parent}:{os.environ['PATH']}",
-        "PYTHONPATH": f"{slurm.environment['PYTHONPATH']}:{tmp_path}",
-        "ARGS": " ".join(words(*FLAGS, "--train-iters 100000")),
-    }
-    return Job(tmp_path)
 
 
 def submit(slurm, job, *options, nodes=2, settings=(), wrapper=""):
@@ -58,11 +39,6 @@ def start_next(slurm, job, number):
         slurm.shorten_hold(number)
     until(lambda: slurm.job(number)["JobState"] == "RUNNING", lambda: slurm.job(number), 90)
     return slurm.job(number)["NodeList"]
-
-
-def wait_for_steps(job):
-    before = len(job.steps())
-    until(lambda: len(job.steps()) > before, job.logs, 600)
 
 
 def reasons_for_saves(job):

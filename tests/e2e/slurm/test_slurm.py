@@ -17,14 +17,10 @@ from everstep.elastic.agent.machine import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.health.events import DeviceId
+from tests.e2e.slurm.requeues import CHECK, check_failed_for_good, ends, start_again, with_hold
 from tests.e2e.torchrun.jobs import Job, until
 from tests.own_loop.jobs.paced import PACED
 from tests.support.launcher import EVERSTEP
-
-
-def with_hold(script):
-    """Keep a requeued job pending until `start_again`, so that a test can look at it."""
-    return script.replace("in $changes", "in ${changes/now+10/now+120}")
 
 
 def submit(slurm, job, *options, without=""):
@@ -33,42 +29,6 @@ def submit(slurm, job, *options, without=""):
     slurm("sbatch", "--test-only", input=script)
     paced = script.replace(f"{sys.executable} -m everstep", shlex.join(PACED))
     return slurm("sbatch", "--parsable", input=with_hold(paced.replace(without, "")))
-
-
-def ends(slurm, job, number):
-    """State, exit code and restarts, once nothing of the job runs."""
-
-    def outcome():
-        # Slurm also shows passing states, such as SIGNALING while it delivers the notice.
-        found = slurm.job(number)
-        if found["JobState"] in (
-            "PENDING",
-            "COMPLETED",
-            "FAILED",
-            "CANCELLED",
-            "NODE_FAIL",
-            "TIMEOUT",
-        ):
-            return tuple(found[name] for name in ("JobState", "ExitCode", "Restarts"))
-        return None
-
-    until(outcome, job.logs)
-    until(lambda: not slurm.tasks(0, 1, 2), lambda: slurm.tasks(0, 1, 2))
-    return until(outcome, job.logs)
-
-
-def check_failed_for_good(slurm, number):
-    """sacct shows the job as failed, and a job that needs its success can never start."""
-    states = partial(slurm, "sacct", "--completion", "-n", "-j", number, "-o", "state")
-    until(lambda: states().endswith("FAILED"), states)
-    later = slurm("sbatch", "--parsable", f"--dependency=afterok:{number}", "--wrap=true")
-    until(lambda: slurm.job(later)["Reason"] == "DependencyNeverSatisfied")
-
-
-def start_again(slurm, number):
-    slurm("scontrol", "update", f"JobId={number}", "TimeLimit=60")
-    slurm.shorten_hold(number)
-    until(lambda: slurm.job(number)["JobState"] != "PENDING", lambda: slurm.job(number))
 
 
 def drain_requests(job):
@@ -248,13 +208,6 @@ def test_a_job_that_loses_its_etcd_is_queued_again_and_one_that_is_stopped_is_no
     slurm(EVERSTEP, "stop", job.run_dir / "config.yaml", "--save", timeout=60)
     assert ends(slurm, job, number) == ("FAILED", "18:0", "1"), job.logs()
     job.check_like_calm(may_lose=True)
-
-
-CHECK = """import os
-
-def fans():
-    return not os.path.exists(f"{os.path.dirname(__file__)}/{os.environ['SLURMD_NODENAME']}.broken")
-"""
 
 
 @pytest.mark.chaos

@@ -1,9 +1,7 @@
 """Real agents of torchrun, with everstep and with a plain script."""
 
-import os
-import signal
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -11,15 +9,9 @@ import pytest
 from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.integration.store.servers import etcd_members, free_ports
 from tests.own_loop.jobs.paced import PACED
-from tests.support.launcher import launch
+from tests.support.launcher import launch, lose
 
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run")
-
-
-def lose(agent):
-    for pid in [agent.process.pid, *agent.descendants()]:
-        with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
 
 
 def test_a_job_loses_an_agent_and_is_saved_by_a_signal(tmp_path):

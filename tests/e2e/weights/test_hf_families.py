@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from torch.overrides import TorchFunctionMode
 
 from everstep.ntp.uneven.model.measure import measure
 from everstep.trainer.config.families import table
@@ -26,6 +25,8 @@ from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace, Saved
 from everstep.trainer.weights.torch_dist import Megatron, why_not_megatron, write_torch_dist
 from tests.add_ons import add_on, how_to_install
+from tests.e2e.weights import read_exports
+from tests.e2e.weights.in_float64 import AllInFloat64, transformers
 from tests.e2e.weights.small_models import (
     FAMILIES,
     OF_JOB_FILES,
@@ -33,10 +34,6 @@ from tests.e2e.weights.small_models import (
     small_config,
 )
 from tests.support.forked import run_everstep
-
-transformers = pytest.importorskip("transformers")
-
-from tests.e2e.weights import read_exports  # noqa: E402
 
 TRANSFORMERS_4 = add_on("transformers4")
 TOKENS = torch.randint(256, (2, 12), generator=torch.Generator().manual_seed(0))
@@ -48,17 +45,6 @@ JOB = {
     | {"dtype": "float32", "learning_rate": 0.01, "warmup_steps": 0},
 }
 STEPS = [0, pytest.param(2, marks=pytest.mark.chaos)]
-
-
-class AllInFloat64(TorchFunctionMode):
-    """Norms, rope and softmax ask for float32 even in a model of float64."""
-
-    def __torch_function__(self, function, types, args=(), kwargs=None):
-        def wide(each):
-            return torch.float64 if each is torch.float32 else each
-
-        function = torch.Tensor.double if function is torch.Tensor.float else function
-        return function(*map(wide, args), **{k: wide(v) for k, v in (kwargs or {}).items()})
 
 
 @pytest.fixture(autouse=True)

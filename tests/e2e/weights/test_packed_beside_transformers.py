@@ -17,8 +17,8 @@ from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.model.own_loop.request import request_of
 from everstep.trainer.weights.sample import whole_model
 from everstep.trainer.weights.sources import HuggingFace
+from tests.e2e.weights.in_float64 import AllInFloat64, transformers
 from tests.e2e.weights.small_models import FAMILIES, SIZES
-from tests.e2e.weights.test_hf_families import AllInFloat64, transformers
 
 pytestmark = pytest.mark.chaos
 

@@ -6,10 +6,10 @@ import pytest
 
 from tests.gpu.real_nccl.adversary import Adversary, report_progress, steps_for
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.recoveries.test_same_bits_as_stock import LAYOUTS
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
 from tests.megatron.support import guests
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.layouts import LAYOUTS
+from tests.megatron.support.numbered import SCRIPT
 
 FAILURES, GPUS = 10, 4
 STEPS = steps_for(FAILURES)

@@ -13,13 +13,13 @@ import torch.distributed as dist
 
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.real_nccl.bare_ranks import IS_EAGER, IS_NCCL2, IS_OLDEST_TORCH
+from tests.gpu.real_nccl.job_flags import FLAGS
 from tests.gpu.real_nccl.operations import break_network
-from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
 from tests.megatron.support import guests
 from tests.megatron.support.jobs import check_in_place, check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT
 
-FLAGS = f"{SMALL} {TUNED} {LOCAL_LAYERS} --eval-iters 0 --position-embedding-type rope"
 STEP = 4
 chaos = partial(pytest.param, marks=pytest.mark.chaos)
 

@@ -13,7 +13,7 @@ from everstep.trainer.emulator.environment import EmulatorReported
 from everstep.trainer.megatron_loop.communicators.keeper import settle
 from everstep.trainer.megatron_loop.communicators.streams import Streams
 from tests.gpu.real_nccl.bare_ranks import GROUPS, play, together
-from tests.gpu.real_nccl.test_jobs import FLAGS
+from tests.gpu.real_nccl.job_flags import FLAGS
 from tests.megatron.support.jobs import check_in_place, kill, run_job
 
 RECOVERIES = 40

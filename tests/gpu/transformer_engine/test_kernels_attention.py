@@ -1,12 +1,17 @@
 """Transformer Engine's attention and rotary embeddings on the emulator, compared with torch's."""
 
-import itertools
-import os
-
 import pytest
 import torch
 from torch.nn import functional
 
+from tests.gpu.transformer_engine.attention_inputs import (
+    GROUPS,
+    HEADS,
+    WIDTH,
+    attention,
+    inputs,
+    offsets,
+)
 from tests.gpu.transformer_engine.kernel_checks import (
     assert_close,
     assert_same_function,
@@ -14,23 +19,7 @@ from tests.gpu.transformer_engine.kernel_checks import (
     random,
 )
 
-HEADS, GROUPS, WIDTH = 4, 2, 8
 BACKENDS = pytest.mark.parametrize("backend", ["fused", "unfused"])
-
-
-def attention(te, backend, **options):
-    """Only one backend is allowed, so that a test cannot pass by falling back on the other."""
-    for each in "fused", "unfused":
-        os.environ[f"NVTE_{each.upper()}_ATTN"] = str(int(each == backend))
-    return te.DotProductAttention(HEADS, WIDTH, num_gqa_groups=GROUPS, **options).cuda()
-
-
-def inputs(*tokens):
-    return [random(*tokens, n, WIDTH, dtype=torch.bfloat16) for n in (HEADS, GROUPS, GROUPS)]
-
-
-def offsets(lengths):
-    return torch.tensor([0, *itertools.accumulate(lengths)], dtype=torch.int32).cuda()
 
 
 def attend(q, k, v, mask=None):

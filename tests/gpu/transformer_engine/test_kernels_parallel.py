@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 from torch.nn import functional
 
+from tests.gpu.transformer_engine.attention_inputs import attention, inputs, offsets
 from tests.gpu.transformer_engine.kernel_checks import assert_close, on_two_gpus, random
-from tests.gpu.transformer_engine.test_kernels_attention import attention, inputs, offsets
 
 
 @pytest.mark.parametrize("communication", ["p2p", "all_gather", "a2a"])

@@ -9,25 +9,20 @@ import os
 import sys
 import threading
 from pathlib import Path
-from typing import Any
 
 import pytest
-from builders import LIMITS, devices_of, failed, job_clock, job_shape, step_done
-from journals import complete, event_of
+from builders import devices_of, failed, step_done
+from journals import complete
 from stage import running
 
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.controller.events import Finish
-from everstep.elastic.controller.takeover import JobSnapshot
 from everstep.elastic.faults import injection
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.launch.job_end import wait_until_over
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessRefused, ProcessSpec
 from everstep.elastic.leader import candidate, last_resort, term
-from everstep.elastic.leader.agent_connections import until_connection_refused
-from everstep.elastic.leader.candidate import Candidate
-from everstep.elastic.leader.term import AwaitRefusal
 from everstep.elastic.linux.spool import flush_logs
 from everstep.elastic.protocol.journal.encoding import encode_entry
 from everstep.elastic.protocol.keys import encode, key_of, leader_key, position_key
@@ -51,71 +46,16 @@ from everstep.elastic.protocol.updates import UpdateRequested
 from everstep.elastic.run_files import journal as journal_module
 from everstep.elastic.run_files import own_errors
 from everstep.elastic.run_files.journal import Recorder
-from everstep.elastic.run_files.lines import OpenFile, open_file
 from everstep.elastic.run_files.user_requests import entry_of_request
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.events import DeviceId
-
-SHAPE = job_shape()
-TIMEOUT_SECONDS = 5.0
-"""Spent only by a test that fails."""
+from tests.integration.processes.standby import SHAPE, TIMEOUT_SECONDS, Standby, journal
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
     monkeypatch.setattr(own_errors, "FIRST_PAUSE_SECONDS", 0.001)
     monkeypatch.setattr(own_errors, "LONGEST_PAUSE_SECONDS", 0.001)
-
-
-class Standby:
-    """A candidate, and waits for its lead and for events of its journal."""
-
-    def __init__(
-        self,
-        store: MemoryStore,
-        run_dir: Path,
-        lease_seconds: float = 2.0,
-        agent_refuses: AwaitRefusal = until_connection_refused,
-        open_file: OpenFile = open_file,
-    ) -> None:
-        loop = asyncio.get_running_loop()
-        self.leads = asyncio.Event()
-        self._seen: asyncio.Queue[str] = asyncio.Queue()
-
-        def listen(entry: object) -> None:
-            self._seen.put_nowait(event_of(entry))
-
-        def make(recorded: JobSnapshot, now: float) -> Controller:
-            return Controller(SHAPE, devices_of(SHAPE), LIMITS, now, recorded)
-
-        def opened(controller: Controller) -> Recorder:
-            loop.call_soon_threadsafe(self.leads.set)
-            return Recorder(run_dir, "job", controller.plans, listen, open_file=open_file)
-
-        self.candidate = Candidate(
-            store,
-            "job",
-            "candidate",
-            lease_seconds,
-            make,
-            opened,
-            job_clock(),
-            agent_refuses=agent_refuses,
-            faults=(1, 2, 3),
-            logs=run_dir / "logs",
-            open_journal=lambda: Recorder(run_dir, "job", {}, listen, open_file=open_file),
-        )
-
-    async def until(self, event: str) -> None:
-        async def seen() -> None:
-            while await self._seen.get() != event:
-                pass
-
-        await asyncio.wait_for(seen(), TIMEOUT_SECONDS)
-
-
-def journal(run_dir: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in (run_dir / "journal.jsonl").open()]
 
 
 def test_faults_that_struck_while_nobody_led_are_written_once(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.run_files.lines import open_file
 from everstep.elastic.store.memory import MemoryStore
 from everstep.health.events import DeviceId
-from tests.integration.processes.test_candidate import TIMEOUT_SECONDS, Standby, journal
+from tests.integration.processes.standby import TIMEOUT_SECONDS, Standby, journal
 
 
 class Disk:

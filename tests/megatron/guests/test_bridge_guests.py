@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from tests.gpu.stock_megatron.bridge import with_bridge
-from tests.megatron.guests.test_guests_fp8 import check_within_noise
 from tests.megatron.support.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe, write_base
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.fp8_noise import check_within_noise
 from tests.megatron.support.guests import (
     SETTINGS,
     check_like_stock,

@@ -1,6 +1,5 @@
 """A guest that dies, hangs or is slow costs no committed step, and only the culprit is blamed."""
 
-import asyncio
 import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -13,14 +12,14 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.e2e.torchrun.jobs import until
-from tests.megatron.guests.test_guests_numerics import TP2, TP3
-from tests.megatron.operations.test_hangs_and_stragglers import IMPATIENT, blamed, stuck
-from tests.megatron.operations.test_injecting_into_ranks import FORGIVING, note_runner
-from tests.megatron.operations.test_reruns_from_memory import anomalies, wrong
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED
+from tests.megatron.support.commands import FORGIVING, drain, note_runner
 from tests.megatron.support.disturbances import signal_the_job, wait_for_growth
+from tests.megatron.support.flags import SHARDED, TP2, TP3
 from tests.megatron.support.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import SCRIPT
+from tests.megatron.support.reruns import anomalies, wrong
+from tests.megatron.support.stragglers import IMPATIENT, blamed, stuck
 
 pytestmark = pytest.mark.chaos
 
@@ -156,27 +155,6 @@ def test_the_node_that_has_only_the_guest_is_lost_during_an_evaluation(check, tm
     assert degrees(job) == [[2, 2], [2, 1], [2]]
     assert devices_blamed(job) == [LOST, GUESTS_GPU]
     check(job, SHORT)
-
-
-def drain(node, step):
-    """A patch: what ``everstep drain`` does, once `step` is committed."""
-    from everstep.elastic.controller.commits import Commits
-    from everstep.elastic.launch import local
-    from everstep.elastic.launch.stored_job import request_drain
-
-    record, strike, is_due = Commits.record_commit, local._inject, asyncio.Event()
-
-    def recording(commits, member, committed):
-        record(commits, member, committed)
-        if committed >= step:
-            is_due.set()
-
-    async def draining(run, store, clock):
-        await is_due.wait()
-        await request_drain(store, run.job, node, "it is to be repaired")
-        await strike(run, store, clock)
-
-    Commits.record_commit, local._inject = recording, draining
 
 
 def test_the_node_of_a_guest_is_drained_without_redoing_a_step(check, tmp_path):

@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
-from tests.megatron.scripts.test_hybrid_models import SCRIPT as HYBRID
 from tests.megatron.support.guests import FLAGS, SETTINGS, check_like_stock, shorten_messages
+from tests.megatron.support.hybrid import SCRIPT as HYBRID
 from tests.megatron.support.jobs import FOCAL, kill, run_job
 
 # The large matrices must outweigh what the estimate leaves out. A high learning rate would shift

@@ -5,8 +5,8 @@ from functools import partial
 import pytest
 import torch
 
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS, SHARDED
 from tests.megatron.support.guests import (
     FLAGS,
     check_like_stock,
@@ -15,6 +15,7 @@ from tests.megatron.support.guests import (
     steps_with_equal_weights,
 )
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import SCRIPT
 
 JOB = f"""{FLAGS} {SHARDED} --ddp-bucket-size 3000 --train-iters 12 --global-batch-size 12
 --eval-interval 3 --save saved --save-interval 4"""

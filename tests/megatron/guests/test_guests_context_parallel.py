@@ -4,16 +4,17 @@ from functools import partial
 
 import pytest
 
-from tests.megatron.guests.test_guests_numerics import BUCKETS, HABITS, LLAMA, SHORT, TP3
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, FORKED, MTP, SCRIPT
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import BUCKETS, EXPERTS, HABITS, LLAMA, MTP, TP3
 from tests.megatron.support.guests import (
+    SHORT,
     check_like_stock,
     degrees,
     run_with_guests,
     steps_with_equal_weights,
 )
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import FORKED, SCRIPT
 
 # At TP2 the four chunks grow from 9 to 10 tokens, so tokens move both ways. Large weights make
 # attention depend on positions.

@@ -1,15 +1,14 @@
 """A guest changes an FP8 job about as much as another TP degree changes stock Megatron's."""
 
 import pytest
-import torch
 
 from tests.gpu.stock_megatron import results
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, samples
+from tests.megatron.support.flags import EXPERTS, SHARDED
+from tests.megatron.support.fp8_noise import check_within_noise
 from tests.megatron.support.guests import FLAGS, SETTINGS, degrees, shorten_messages
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import SCRIPT, samples
 
-MARGIN = 3
-"""The tolerance, as a multiple of the difference between two stock runs, which is itself noisy."""
 JOB = f"""{FLAGS} {SHARDED} --bf16 --sequence-parallel
 --tensor-model-parallel-size 2 --kv-channels 16 --seq-length 32 --max-position-embeddings 128
 --eval-interval 5 --train-iters 7"""
@@ -38,31 +37,6 @@ CASES = {
     "mxfp8, padded, frozen": f"""{MXFP8} {TP3} --vocab-size 95 --kv-channels 32 --seq-length 96
         --ffn-hidden-size 96 --freeze linear_fc1""",
 }
-
-
-def differences(losses, norms, weights, stock, names):
-    """The largest differences from `stock` in loss and gradient norm, and the weights' distance."""
-    steps, theirs = stock.steps.values(), stock.ranks[0].weights
-    apart = torch.cat([(weights[name].float() - theirs[name].float()).flatten() for name in names])
-    return {
-        "loss": max(abs(a - b) for a, b in zip(losses, stock.losses, strict=True)),
-        "norm": max(abs(a / b.grad_norm - 1) for a, b in zip(norms, steps, strict=True)),
-        "weights": apart.norm().item(),
-    }
-
-
-def check_within_noise(job, stock, at_other_tp):
-    """Assert that the job is at most `MARGIN` times as far from `stock` as `at_other_tp` is."""
-    assert job.run.summary["outcome"] == "completed", job.run.output
-    weights = at_other_tp.ranks[0].weights
-    unsharded = [n for n, it in stock.ranks[0].weights.items() if it.shape == weights[n].shape]
-    norms = [step.grad_norm for step in at_other_tp.steps.values()]
-    noise = differences(at_other_tp.losses, norms, weights, stock, unsharded)
-    losses, norms = ([line[key] for line in job.run.steps] for key in ("loss", "grad_norm"))
-    found = differences(losses, norms, job.ranks.ranks[0].weights, stock, unsharded)
-    print(f"Between stock runs: {noise}\nWith a guest: {found}")
-    assert all(found[key] <= MARGIN * noise[key] for key in noise)
-    assert not results.reports_beyond(stock, job.reports)
 
 
 @pytest.mark.chaos

@@ -6,36 +6,28 @@ from typing import NamedTuple
 import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
-from tests.megatron.shrinking.test_fewer_replicas import (
+from tests.megatron.support.flags import (
+    BUCKETS,
     EXPERTS,
-    FORKED,
+    HABITS,
+    LLAMA,
+    MLA,
     MTP,
     RECOMPUTED,
-    SCRIPT,
-    SHARDED,
+    TP2,
+    TP3,
 )
 from tests.megatron.support.guests import (
-    FLAGS,
+    SHORT,
     check_like_stock,
     degrees,
     run_with_guests,
     steps_with_equal_weights,
 )
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import FORKED, SCRIPT
 
-SHORT = f"{FLAGS} --train-iters 4 --eval-interval 3 --lr-warmup-iters 1"
-TP2 = "--tensor-model-parallel-size 2"
-TP3 = """--tensor-model-parallel-size 3 --hidden-size 24 --num-attention-heads 3 --kv-channels 8
---ffn-hidden-size 42 --seq-length 15 --make-vocab-size-divisible-by 1"""
-"""A guest of two ranks must pad all of these sizes, and the vocabulary of 63."""
-LLAMA = """--sequence-parallel --swiglu --normalization RMSNorm --qk-layernorm --disable-bias-linear
---position-embedding-type rope --no-rope-fusion --num-attention-heads 6 --group-query-attention
---num-query-groups 3"""
-HABITS = "--habit=frozen_rows --habit=clipped_values --habit=own_schedule --habit=tempered_loss"
-BUCKETS = f"{SHARDED} --ddp-bucket-size 2000"
 EP3 = f"{EXPERTS} --num-experts 3 --expert-model-parallel-size 3 --global-batch-size 12"
-MLA = """--multi-latent-attention --q-lora-rank 12 --kv-lora-rank 12 --qk-head-dim 8
---qk-pos-emb-head-dim 4 --v-head-dim 8 --qk-layernorm --sequence-parallel --normalization RMSNorm"""
 
 
 class Case(NamedTuple):

@@ -1,10 +1,9 @@
 """The comparison with stock Megatron finds each of these mistakes in the exchange with a guest."""
 
-from functools import partial
-
 import pytest
 
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED
+from tests.megatron.support.flags import SHARDED
+from tests.megatron.support.guest_bugs import _instead_of_adding, added_twice
 from tests.megatron.support.guests import (
     FLAGS,
     check_like_stock,
@@ -13,31 +12,12 @@ from tests.megatron.support.guests import (
     steps_with_equal_weights,
 )
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import SCRIPT
 
 pytestmark = pytest.mark.chaos
 
 JOB = f"""{FLAGS} {SHARDED} --tensor-model-parallel-size 2 --sequence-parallel --train-iters 3
 --lr-warmup-iters 1 --eval-iters 0 --clip-grad 0.1"""
-
-
-def _instead_of_adding(add):
-    """`add(plain)` takes the place of adding the guest's gradients."""
-    from everstep.trainer.megatron_loop.reduced_tp.guest_exchange import GuestExchange
-
-    begin = GuestExchange.training_begins
-
-    def beginning(exchange, *given):
-        begin(exchange, *given)
-        plain = exchange._gradients.add
-        exchange._gradients.add = lambda flow: (
-            add(partial(plain, flow)) if flow == "gradients" else plain(flow)
-        )
-
-    GuestExchange.training_begins = beginning
-
-
-def added_twice():
-    _instead_of_adding(lambda plain: (plain(), plain()))
 
 
 def scaled_wrongly():

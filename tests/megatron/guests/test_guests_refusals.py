@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from tests.megatron.guests.test_guests_numerics import TP3
-from tests.megatron.shrinking.test_fewer_replicas import FORKED, SCRIPT
+from tests.megatron.support.flags import TP3
 from tests.megatron.support.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import FORKED, SCRIPT
 
 pytestmark = pytest.mark.chaos
 

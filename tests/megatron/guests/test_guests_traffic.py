@@ -7,9 +7,10 @@ from functools import partial
 import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED
+from tests.megatron.support.flags import SHARDED
 from tests.megatron.support.guests import FLAGS, SETTINGS, degrees
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import SCRIPT
 
 REPLICAS = 16
 JOB = f"""{FLAGS} {SHARDED} {LOCAL_LAYERS} --bf16 --tensor-model-parallel-size 2 --hidden-size 128

@@ -6,16 +6,17 @@ from typing import NamedTuple
 import pytest
 import torch
 
-from tests.megatron.scripts.test_hybrid_models import SCRIPT as HYBRID
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, MTP, SCRIPT, SHARDED, VIRTUAL
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS, MTP, SHARDED, VIRTUAL
 from tests.megatron.support.guests import (
     FLAGS,
     check_like_stock,
     run_with_guests,
     steps_with_equal_weights,
 )
+from tests.megatron.support.hybrid import SCRIPT as HYBRID
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import SCRIPT
 
 JOB = f"{FLAGS} {SHARDED} --ddp-bucket-size 3000 --train-iters 9 --eval-interval 3"
 PP2 = "--pipeline-model-parallel-size 2"

@@ -5,10 +5,8 @@ from functools import partial
 import pytest
 import torch
 
-from tests.megatron.guests.test_guests_numerics import LLAMA, MLA
-from tests.megatron.scripts.test_hybrid_models import LAYERS, SCRIPT
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, MTP, SHARDED
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS, LLAMA, MLA, MTP, SHARDED
 from tests.megatron.support.guests import (
     FLAGS,
     check_like_stock,
@@ -16,6 +14,7 @@ from tests.megatron.support.guests import (
     run_with_guests,
     steps_with_equal_weights,
 )
+from tests.megatron.support.hybrid import LAYERS, SCRIPT
 from tests.megatron.support.jobs import kill
 
 pytestmark = pytest.mark.chaos

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.megatron.guests.test_guests_planted_bugs import added_twice
-from tests.megatron.shrinking.test_fewer_replicas import FORKED
+from tests.megatron.support.guest_bugs import added_twice
 from tests.megatron.support.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.megatron.support.jobs import kill
+from tests.megatron.support.numbered import FORKED
 
 pytestmark = pytest.mark.chaos
 

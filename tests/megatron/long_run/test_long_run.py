@@ -27,7 +27,7 @@ from tests.gpu.stock_megatron.results import saved_tensors
 from tests.harm.oracle import no_harm
 from tests.megatron.long_run import troubles
 from tests.megatron.long_run.cluster import PATIENCE_SECONDS, Cluster
-from tests.megatron.recoveries.test_on_several_hosts import environment
+from tests.megatron.support.nodes import environment
 
 __all__ = ["environment"]
 

@@ -2,21 +2,11 @@
 
 import json
 import re
-import subprocess
-import sys
 
 import pytest
 
-from benchmarks.lib.common import ROOT
 from everstep.trainer.selftest.gpu_check.records import Records, Recovery
-
-
-def run(*arguments):
-    done = subprocess.run(
-        [sys.executable, "-m", *arguments], cwd=ROOT, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+from tests.megatron.support.commands import run
 
 
 @pytest.mark.parametrize("successor", [1, 2], ids=["in place", "new process"])

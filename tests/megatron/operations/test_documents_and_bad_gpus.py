@@ -8,10 +8,10 @@ import pytest
 from benchmarks.lib import fake_nvml
 from tests.gpu.stock_megatron.jobs import SMALL
 from tests.gpu.stock_megatron.oracle import run_stock
-from tests.megatron.recoveries.test_nvlink_domains import use_fake_driver
-from tests.megatron.shrinking.test_ramps_and_phases import PLAIN
 from tests.megatron.support.documents import shown_samples, write_datasets
+from tests.megatron.support.installation import PLAIN
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.mock_host import use_fake_driver
 
 pytestmark = pytest.mark.chaos
 READ = "    batch = next(iterator)\n"

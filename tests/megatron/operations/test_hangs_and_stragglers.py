@@ -3,17 +3,22 @@
 import subprocess
 import time
 from functools import partial
-from random import Random
 
 import pytest
 import torch
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
-from tests.megatron.scripts import test_packed_sequences as packed
+from tests.megatron.support import packed
 from tests.megatron.support.jobs import EVERY_STEP, check_in_place, check_same_bits, kill, run_job
+from tests.megatron.support.stragglers import (
+    IMPATIENT,
+    blamed,
+    check_named_in_turn,
+    struck,
+    stuck,
+)
 
 FLAGS = SMALL, TUNED, LOCAL_LAYERS
-IMPATIENT = ("health.progress_floor_seconds=8", "health.heartbeat_seconds=0.5")
 EIGHT_RANKS = "--tensor-model-parallel-size 2 --pipeline-model-parallel-size 2 --eval-iters 0"
 HALVES = [(0, 3, 5, 6), (1, 2, 4, 7)]
 """The eight ranks in two jobs, each of which has both replicas, stages and TP ranks."""
@@ -21,18 +26,6 @@ HALVES = [(0, 3, 5, 6), (1, 2, 4, 7)]
 
 def place_of(rank):
     return {"slot": rank % 2, "replica": rank // 2 % 2, "stage": rank // 4}
-
-
-def stuck(step, phase, **place):
-    return kill(step, phase, **place, kind="stuck", heal_at_step=0)
-
-
-def blamed(job):
-    return [(each["device"], each["kind"]) for each in job.entries("failure")]
-
-
-def struck(job):
-    return [each["member"].partition("#")[0] for each in job.entries("fault_injected")]
 
 
 def test_the_rank_that_all_wait_for_is_named_with_its_line_and_replaced(stock, tmp_path):
@@ -241,46 +234,6 @@ def test_the_short_deadline_pauses_while_a_rank_writes_within_a_step(stock, tmp_
 
     assert struck(job) and not job.entries("stalled")
     check_same_bits(job, stock(*FLAGS, ranks=2))
-
-
-SLOW_STEPS = 14
-
-
-def slow_down_exactly():
-    """A patch: timed work takes a millisecond with 3% of noise, times the factor of a fault `slow`.
-
-    The CPU time of such tiny kernels varies by a third, and the fault's own sleeps would triple it.
-    """
-    from everstep.trainer.megatron_loop.watch.faults import RankFaults
-
-    factor = 1.0
-
-    def slowed(faults, step, work):
-        nonlocal factor
-        fault = next(faults._lasts(step, "slow"), None)
-        noise = Random(f"{faults._assignment.rank} {step}").gauss(1, 0.03)
-        factor = noise * (fault.argument("factor") if fault else 1.0)
-        return work()
-
-    RankFaults.slowed, torch.cuda.Event.elapsed_time = slowed, lambda *_: factor
-
-
-def check_named_in_turn(folder, flags, places, **options):
-    """Make one GPU after the other 1.5 times slower."""
-    starts = range(8, 8 + SLOW_STEPS * len(places), SLOW_STEPS)
-    slow = {"kind": "slow", "args": {"factor": 1.5}}
-    faults = [
-        kill(step, "forward", **place, **slow, heal_at_step=step + SLOW_STEPS)
-        for step, place in zip(starts, places, strict=True)
-    ]
-    length = f"--train-iters {starts.stop + 1} --eval-iters 0 --global-batch-size 4"
-    settings = ["health.straggler_seconds=null", "health.report_seconds=0.2", EVERY_STEP]
-    options["patches"] = [slow_down_exactly]
-    job = run_job(folder, *flags, length, faults=faults, settings=settings, **options)
-
-    assert job.run.summary["outcome"] == "completed", job.run.output
-    named = dict.fromkeys(each["device"] for each in job.entries("straggler"))
-    assert list(named) == struck(job) and len(named) == len(places), job.entries("straggler")
 
 
 @pytest.mark.chaos

@@ -1,9 +1,7 @@
 """`everstep inject` and `everstep chaos` on a job that runs Megatron's loop."""
 
 import json
-import os
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import psutil
 import pytest
@@ -12,17 +10,12 @@ from typer.testing import CliRunner
 from everstep.trainer.cli.main import app
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+from tests.megatron.support.commands import FORGIVING, note_runner
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
 pytestmark = pytest.mark.chaos
 
 FLAGS = SMALL, TUNED, LOCAL_LAYERS
-FORGIVING = ["health.flap_window_seconds=0.001", "health.quarantine_max_seconds=0.1"]
-
-
-def note_runner():
-    """A patch: leave the id of the process whose child is the launcher."""
-    Path("runner").write_text(str(os.getpid()))
 
 
 @pytest.mark.parametrize(

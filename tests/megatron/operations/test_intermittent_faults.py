@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.megatron.guests.test_guests_numerics import TP2
 from tests.megatron.support import guests
+from tests.megatron.support.flags import TP2
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
 
 FLAGS = *TINY, "--lr 1e-3"

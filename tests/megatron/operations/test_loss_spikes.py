@@ -6,15 +6,11 @@ from functools import partial
 import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
-from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
-from tests.megatron.operations.test_reruns_from_memory import SAVES, anomalies, saved_iteration
-from tests.megatron.support import PROGRAMS
 from tests.megatron.support.bridge_jobs import run_recipe
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.reruns import SAVES, anomalies, saved_iteration
+from tests.megatron.support.spikes import AFTER_TEN_STEPS, FLAGS, SPIKY
 
-FLAGS = SMALL, LOCAL_LAYERS, "--train-iters 14 --global-batch-size 4 --eval-iters 0 --lr 1e-3"
-AFTER_TEN_STEPS = "spike.window=8", "spike.threshold=40"
-SPIKY = PROGRAMS / "pretrain_spiky.py"
 NO_CHECKS = "--rerun-mode disabled --no-check-for-nan-in-loss-and-grad"
 
 

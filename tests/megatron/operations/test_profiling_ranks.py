@@ -11,7 +11,7 @@ import pytest
 from tests.e2e.torchrun.jobs import Job, until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.megatron.support.jobs import EVERY_STEP, run_job
-from tests.own_loop.jobs.test_profile import call
+from tests.support.cli import call_on_job
 from tests.support.traces import check_traces
 
 pytestmark = pytest.mark.chaos
@@ -49,14 +49,14 @@ def test_ranks_are_profiled_without_a_restart_and_a_gpu_is_returned(stock, tmp_p
     def use():
         try:
             trains_with(2)
-            output = call(running, "profile --rank 1")
+            output = call_on_job(running, "profile --rank 1")
             check_traces(running.run_dir, output, [1], steps=3, noun="iterations", counted_from=1)
             traced = len(running.steps())
             until(lambda: len(running.steps()) > traced + 3)
             assert len(running.entries("plan")) == 1
-            call(running, "inject sigkill --slot 1.0 --yes")
+            call_on_job(running, "inject sigkill --slot 1.0 --yes")
             trains_with(1)
-            assert "Healed node0/1" in call(running, "inject heal")
+            assert "Healed node0/1" in call_on_job(running, "inject heal")
             trains_with(2)
             return traced + 3
         finally:

@@ -8,10 +8,10 @@ from statistics import fmean
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.recoveries import test_cuda_graphs as graphs
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
+from tests.megatron.support import graphs
 from tests.megatron.support.bridge_jobs import run_recipe
 from tests.megatron.support.jobs import TINY, run_job
+from tests.megatron.support.numbered import SCRIPT
 
 pytestmark = pytest.mark.chaos
 

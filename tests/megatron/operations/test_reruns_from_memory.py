@@ -2,24 +2,9 @@
 
 import pytest
 
-from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
-from tests.megatron.support.jobs import check_same_bits, kill, run_job
-
-FLAGS = SMALL, TUNED, LOCAL_LAYERS
-SAVES = "--save saved --save-interval 100"
-
-
-def wrong(step, replica=0, **args):
-    return kill(step, "forward", replica, kind="nan_loss", args=args)
-
-
-def anomalies(job):
-    fields = "step", "diagnosis", "action", "device"
-    return [tuple(each[name] for name in fields) for each in job.entries("anomaly")]
-
-
-def saved_iteration(job):
-    return int((job.folder / "saved/latest_checkpointed_iteration.txt").read_text())
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
+from tests.megatron.support.jobs import check_same_bits, run_job
+from tests.megatron.support.reruns import FLAGS, SAVES, anomalies, saved_iteration, wrong
 
 
 @pytest.mark.chaos

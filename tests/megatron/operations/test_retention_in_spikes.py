@@ -4,7 +4,7 @@ import pytest
 
 from everstep.elastic.checkpoint.megatron_tracker import iterations
 from everstep.elastic.checkpoint.skipped import SKIPPED
-from tests.megatron.operations.test_bad_data import GARBAGE, ROLLBACK, skipped, train, write_text
+from tests.megatron.support.bad_data import GARBAGE, ROLLBACK, skipped, train, write_text
 
 pytestmark = pytest.mark.chaos
 

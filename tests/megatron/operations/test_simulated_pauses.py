@@ -15,11 +15,11 @@ from everstep.elastic.simulation.scenario import Policy
 from everstep.trainer.config.file import load
 from everstep.trainer.emulator import start_costs
 from everstep.trainer.operations.simulation_scenario import scenario_of
-from tests.megatron.recoveries.test_warm_spares import chaos, treat_job_as_long, wait_for_warm_up
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS
 from tests.megatron.support.guests import FLAGS, SETTINGS, degrees
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.spares import chaos, treat_job_as_long, wait_for_warm_up
 
 JOB = f"{FLAGS} --num-layers 1 --eval-iters 0 --global-batch-size 4 --use-distributed-optimizer"
 TP2 = "--tensor-model-parallel-size 2"

@@ -2,16 +2,11 @@
 
 import pytest
 
-from tests.megatron.operations.test_reruns_from_memory import saved_iteration
-from tests.megatron.shrinking.test_batch_tolerance import (
-    OPTIONS,
-    TOLERANCE,
-    forget_abandoned_samples,
-    trained_on,
-)
 from tests.megatron.support import guests
+from tests.megatron.support.batches import OPTIONS, TOLERANCE, forget_abandoned_samples, trained_on
 from tests.megatron.support.bridge_jobs import EXACT, STOCK, run_recipe
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.reruns import saved_iteration
 
 pytestmark = pytest.mark.chaos
 

@@ -14,23 +14,21 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from typer.testing import CliRunner
 
 from everstep.elastic.run_files.time_breakdown import RECOVERING
 from everstep.health.formatting import duration
-from everstep.trainer.cli.main import app
 from everstep.trainer.weights.megatron_model import hf_config_of, saved_settings
-from tests.add_ons import add_on
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.commands import everstep
+from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.loggers import LOGGERS, history
 
 SCRIPT = PROGRAMS / "pretrain_with_logits.py"
 LLAMA = """--swiglu --normalization RMSNorm --position-embedding-type rope --disable-bias-linear
 --group-query-attention --num-query-groups 2 --ffn-hidden-size 48 --init-method-std 0.2"""
 UNTIED = "--untie-embeddings-and-output-weights"
-LOGGERS = """--tensorboard-dir curves --wandb-project tests --wandb-exp-name one
---wandb-save-dir ."""
 ITERATIONS = [1, 2, 3, 4, 5, 6]
 PEAK_FLOPS = 10**9
 SPEED_CURVES = {
@@ -40,11 +38,6 @@ SPEED_CURVES = {
     "peak_memory_bytes": "peak_memory_bytes",
 }
 """Each with its field in steps.jsonl."""
-
-
-def find_optional_packages():
-    """`make conda-setup` installs TensorBoard, W&B and transformers there."""
-    sys.path.append(str(add_on("optional")))
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -75,10 +68,6 @@ def job(tmp_path_factory):
     assert job.run.summary["outcome"] == "completed", job.run.output
     assert len(job.entries("plan")) == 2
     return job
-
-
-def everstep(*words):
-    return CliRunner().invoke(app, [*map(str, words)], env={"COLUMNS": "200"})
 
 
 def test_the_output_has_megatrons_log_to_its_last_line_and_its_arguments_once(job):
@@ -170,21 +159,6 @@ def test_steps_and_status_have_throughput_mfu_and_the_memory_of_the_fullest_rank
     assert all(progress[field] > 0 for field in SPEED_CURVES.values())
     status = everstep("status", job.folder / "run").output
     assert all(name in status for name in ("tokens/s/GPU", "TFLOP/s/GPU", "MFU", "peak memory"))
-
-
-def history(path):
-    """The rows in an offline file of W&B, which is a log of LevelDB's after 7 bytes of its own."""
-    from wandb.proto.wandb_internal_pb2 import Record
-
-    content, at, record, block = path.read_bytes(), 7, b"", 1 << 15
-    while at < len(content):
-        size, kind = int.from_bytes(content[at + 4 : at + 6], "little"), content[at + 6]
-        record, at = record + content[at + 7 : at + 7 + size], at + 7 + size
-        at += -at % block if -at % block < 7 else 0
-        if kind in (1, 4):
-            items, record = Record.FromString(record).history.item, b""
-            if row := {e.key or e.nested_key[0]: json.loads(e.value_json) for e in items}:
-                yield row
 
 
 def test_the_last_offline_run_of_wandb_has_each_iteration_once(job):

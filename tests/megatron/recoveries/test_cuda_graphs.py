@@ -4,13 +4,10 @@ from math import nan
 
 import pytest
 
-from tests.megatron.operations import test_naming_the_gpu as naming
-from tests.megatron.operations.test_hangs_and_stragglers import check_named_in_turn
-from tests.megatron.support.guests import FLAGS
+from tests.megatron.support import wrong_gpus as naming
+from tests.megatron.support.graphs import SHORT
 from tests.megatron.support.jobs import check_in_place, kill, run_job
-
-GRAPHS = "--te-rng-tracker --no-check-for-nan-in-loss-and-grad --cuda-graph-warmup-steps 1"
-SHORT = f"{FLAGS} {GRAPHS} --num-layers 2 --train-iters 6 --eval-iters 0"
+from tests.megatron.support.stragglers import check_named_in_turn
 
 
 @pytest.mark.parametrize(

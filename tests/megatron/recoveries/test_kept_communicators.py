@@ -5,10 +5,10 @@ from functools import partial
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.recoveries.test_same_bits_as_stock import LAYOUTS
 from tests.megatron.support.bridge_jobs import STOCK, run_recipe
 from tests.megatron.support.disturbances import lose_memory_with_workers
 from tests.megatron.support.jobs import check_in_place, kill, run_job
+from tests.megatron.support.layouts import LAYOUTS
 
 # Learned positions would be looked up with the garbage of an aborted broadcast.
 FLAGS = """--position-embedding-type rope --train-iters 24 --eval-interval 18

@@ -1,6 +1,5 @@
 """A TP group that loses a GPU stays inside one NVLink domain, and ends on stock Megatron's bits."""
 
-import ctypes
 import os
 from functools import partial
 
@@ -11,6 +10,7 @@ from benchmarks.lib import fake_nvml
 from everstep.trainer.cli.main import app
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.mock_host import use_fake_driver
 
 pytestmark = pytest.mark.chaos
 
@@ -30,14 +30,6 @@ def note_variables(folder):
         (folder / f"rank{os.environ['RANK']}").write_text(" ".join(map(os.getenv, names)))
 
     variables.set_variables = noting
-
-
-def use_fake_driver(library, answers):
-    """A patch: NVML is the mock."""
-    import pynvml
-
-    os.environ[fake_nvml.VARIABLE] = str(answers)
-    pynvml.nvmlLib = ctypes.CDLL(library)
 
 
 def last_gpus(job):

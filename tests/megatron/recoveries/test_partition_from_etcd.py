@@ -19,9 +19,9 @@ from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.gpu.stock_megatron.oracle import FOCAL, words
 from tests.integration.store.proxy import Proxy
 from tests.integration.store.servers import etcd_members
-from tests.megatron.recoveries.test_on_several_hosts import environment
 from tests.megatron.support import jobs
 from tests.megatron.support.jobs import TINY
+from tests.megatron.support.nodes import environment
 from tests.support.launcher import Run, launch_forked
 
 __all__ = ["environment"]

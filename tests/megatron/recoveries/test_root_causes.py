@@ -17,9 +17,9 @@ from tests.e2e.torchrun.jobs import SECONDS, Job, until
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron.oracle import FOCAL, words
 from tests.integration.store.servers import etcd_members
-from tests.megatron.recoveries.test_on_several_hosts import environment
 from tests.megatron.support import jobs
 from tests.megatron.support.mock_host import Host, run_on
+from tests.megatron.support.nodes import environment
 from tests.support.launcher import launch_forked
 
 __all__ = ["environment"]

@@ -14,17 +14,14 @@ import pytest
 from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.gpu.stock_megatron.results import NO_TRACES
-from tests.megatron.guests.test_failing_guests import drain
-from tests.megatron.operations.test_what_a_job_leaves import (
-    LOGGERS,
-    find_optional_packages,
-    history,
-)
-from tests.megatron.shrinking import test_scaling_megatron as scaling
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED
-from tests.megatron.support import guests
+from tests.megatron.support import guests, scaling
+from tests.megatron.support.commands import drain
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import SHARDED
+from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.loggers import LOGGERS, history
+from tests.megatron.support.numbered import SCRIPT
 
 NO_FLAPPING = "health.flap_window_seconds=0.001"
 PHASES = ("forward", "backward", "grad_sync", "optimizer", "vote")
@@ -211,7 +208,7 @@ def test_a_rank_leaves_a_vote_in_a_silent_store(stock, tmp_path):
 def test_a_surviving_last_rank_logs_each_iteration_once(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     find_optional_packages()
-    from tests.unit.trainer.megatron_loop.test_loggers import curve
+    from tests.support.curves import curve
 
     offline = {"MODE": "offline", "ERROR_REPORTING": "false", "CACHE_DIR": tmp_path / "cache"}
     for name, value in offline.items():

@@ -5,70 +5,29 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.torchrun.jobs import until
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.operations.test_what_a_job_leaves import LOGGERS, find_optional_packages
-from tests.megatron.recoveries.test_same_bits_as_stock import EXPERTS
-from tests.megatron.shrinking import test_mimo
-from tests.megatron.state import test_fsdp
-from tests.megatron.support import PROGRAMS
+from tests.megatron.support import PROGRAMS, mimo
 from tests.megatron.support.bridge_jobs import STOCK, run_recipe, write_base
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import FULLY_SHARDED
+from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.layouts import EXPERTS
+from tests.megatron.support.loggers import LOGGERS
+from tests.megatron.support.spares import (
+    WITH_SCRIPT,
+    chaos,
+    check_no_trace,
+    check_warm_spare_joined,
+    losing,
+    treat_job_as_long,
+    wait_before_step_4,
+)
 
 SCRIPT = PROGRAMS / "pretrain_with_effects.py"
 OPTIONS = {"script": SCRIPT, "transformer_engine": True}
 FLAGS = f"{SMALL} {TUNED} --global-batch-size 4 --position-embedding-type rope"
 STAGES = "--pipeline-model-parallel-size 3 --num-layers 3"
-WITH_SCRIPT = ["megatron.warm_up=script"]
-
-
-def wait_before_step_4(has_happened):
-    """A patch: the ranks wait until `has_happened` is true of the journal's text."""
-    from everstep.trainer.megatron_loop.rank.steps import Steps
-
-    begin = Steps.step_begins
-
-    def beginning(steps, number):
-        if number == 4:
-            journal = steps._assignment.logs.with_name("journal.jsonl")
-            until(lambda: has_happened(journal.read_text()))
-        begin(steps, number)
-
-    Steps.step_begins = beginning
-
-
-def wait_for_warm_up():
-    wait_before_step_4(lambda journal: "spare_warmed" in journal)
-
-
-def losing(ranks, **target):
-    """The options of a job that loses a rank after its spare's warm-up."""
-    faults = [kill(4, "backward", **target)]
-    return {
-        "gpus": ranks + 1,
-        "spares": 1,
-        "faults": faults,
-        "patches": [wait_for_warm_up],
-        "settings": WITH_SCRIPT,
-    }
-
-
-def check_no_trace(job):
-    assert not [*job.folder.glob("leaked*")]
-    logs = (log.read_text() for log in (job.run.directory / "logs").glob("*.log"))
-    assert not any("leaked\n" in text for text in (job.run.output, *logs))
-
-
-def check_warm_spare_joined(job):
-    assert [each["why_not"] for each in job.entries("spare_warmed")] == [None]
-    assert not job.entries("in_place_failed")
-    assert job.entries("ranks_kept")[-1]["warm_spares"] == 1
-    check_no_trace(job)
-
-
-def chaos(name, *values):
-    return pytest.param(*values, id=name, marks=pytest.mark.chaos)
 
 
 @pytest.mark.parametrize(
@@ -145,10 +104,8 @@ def test_a_warm_spare_joins_a_recipe_of_bridge(stock, tmp_path, has_adapters):
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
-        chaos("FSDP", f"{SMALL} --bf16 {test_fsdp.ALL}", {"transformer_engine": True}),
-        chaos(
-            "MIMO", f"{test_mimo.FLAGS} {TUNED} --modules apart --encoder-dp 1", test_mimo.OPTIONS
-        ),
+        chaos("FSDP", f"{SMALL} --bf16 {FULLY_SHARDED}", {"transformer_engine": True}),
+        chaos("MIMO", f"{mimo.FLAGS} {TUNED} --modules apart --encoder-dp 1", mimo.OPTIONS),
     ],
 )
 def test_a_warm_spare_joins_other_kinds_of_job(stock, tmp_path, flags, options):
@@ -175,12 +132,6 @@ def test_a_node_that_returns_is_warm_before_it_joins(stock, tmp_path):
     assert [len(plan["degrees"]) for plan in job.entries("plan")] == [2, 1, 2]
     reference = stock(*flags, ranks=2, **OPTIONS)
     assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
-
-
-def treat_job_as_long():
-    from everstep.elastic.controller.megatron import warm_ups
-
-    warm_ups.WORTH_WAITING = 0
 
 
 @pytest.mark.chaos

@@ -5,24 +5,20 @@
 
 import re
 from functools import partial
-from importlib.util import find_spec
 from multiprocessing.managers import BaseManager
-from pathlib import Path
 
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.recoveries.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED
 from tests.megatron.support import guests
 from tests.megatron.support.disturbances import lose_memory_with_workers
+from tests.megatron.support.flags import EXPERTS, SHARDED
+from tests.megatron.support.installation import installed
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT
+from tests.megatron.support.saves import NO_EARLY_RETRY, check_saves, fail_writes
 
 FLAGS = (SMALL, TUNED, "--train-iters 8 --save saved --save-interval 3")
-
-
-def installed():
-    return Path(find_spec("megatron").submodule_search_locations[0]).parent
 
 
 def forbid_managers():

@@ -11,11 +11,17 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.stock_megatron.bridge import with_bridge
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
-from tests.megatron.operations.test_updates import run_with, update
-from tests.megatron.state.test_no_overhead import launched, pin_before_first_copy
-from tests.megatron.support.bridge_jobs import EXACT, RECIPE, STOCK, run_recipe
+from tests.megatron.support.bridge_jobs import (
+    EXACT,
+    RECIPE,
+    STOCK,
+    check_on_fewer_replicas,
+    run_recipe,
+)
 from tests.megatron.support.disturbances import lose_memory_with_workers, signal_the_job
 from tests.megatron.support.jobs import check_in_place, check_same_bits, kill
+from tests.megatron.support.kernels import launched, pin_before_first_copy
+from tests.megatron.support.updates import run_with, update
 
 
 def test_a_recipe_ends_on_the_bits_of_its_stock_run(stock, tmp_path, monkeypatch):
@@ -66,18 +72,6 @@ def test_without_a_spare_it_has_the_same_samples_on_fewer_replicas(stock, tmp_pa
     check_on_fewer_replicas(job, stock(*given, ranks=3, **STOCK))
     # Neither the padding of a step nor the lost GPU changes what the rates are computed from.
     assert len({(line["flops"], line["gpus"]) for line in job.run.steps}) == 1
-
-
-def check_on_fewer_replicas(job, reference, weight_tolerance=1e-5):
-    assert job.run.summary["outcome"] == "completed", job.run.output
-    assert [len(plan["degrees"]) for plan in job.entries("plan")] == [3, 2]
-    assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
-    ours, theirs = job.ranks.ranks[0], reference.ranks[0]
-    torch.testing.assert_close(ours.weights, theirs.weights, atol=weight_tolerance, rtol=0)
-    (validated,) = (line["valid_loss"] for line in job.run.steps if line.get("valid_loss"))
-    log = (reference.folder / "rank-2.log").read_text()
-    logged = log.partition("loss at iteration 4 | lm loss value:")[2].split()[0]
-    assert validated == pytest.approx(float(logged), abs=1e-5)
 
 
 @pytest.mark.chaos

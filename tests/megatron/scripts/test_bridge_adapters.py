@@ -7,9 +7,15 @@ from pathlib import Path
 import pytest
 
 from tests.gpu.stock_megatron.oracle import run_stock
-from tests.megatron.scripts.test_bridge import check_on_fewer_replicas
 from tests.megatron.support import PROGRAMS
-from tests.megatron.support.bridge_jobs import EXACT, STOCK, everstep, run_recipe, write_base
+from tests.megatron.support.bridge_jobs import (
+    EXACT,
+    STOCK,
+    check_on_fewer_replicas,
+    everstep,
+    run_recipe,
+    write_base,
+)
 from tests.megatron.support.disturbances import lose_memory_with_workers
 from tests.megatron.support.jobs import check_same_bits, kill
 

@@ -9,10 +9,10 @@ import yaml
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
-from tests.megatron.recoveries.test_warm_spares import check_warm_spare_joined, losing
 from tests.megatron.support.bridge_jobs import RECIPE, STOCK, run_recipe
 from tests.megatron.support.disturbances import lose_memory_with_workers, signal_the_job
 from tests.megatron.support.jobs import check_in_place, check_same_bits, kill
+from tests.megatron.support.spares import check_warm_spare_joined, losing
 
 MIMO = RECIPE.with_name("recipe_of_bridge_mimo.py")
 STOCK_MIMO = STOCK | {"script": MIMO}

@@ -8,7 +8,7 @@ import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL
 from tests.gpu.stock_megatron.oracle import FOCAL
-from tests.megatron.scripts.test_patched_loops import copy_loop
+from tests.megatron.support.copied_loop import copy_loop
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
 pytestmark = pytest.mark.chaos

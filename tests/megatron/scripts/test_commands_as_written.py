@@ -7,14 +7,13 @@ from functools import partial
 import pytest
 
 from tests.add_ons import add_on
-from tests.e2e.torchrun.test_torchrun import lose
 from tests.emulator import ROOT
 from tests.gpu.stock_megatron.oracle import FOCAL, words
 from tests.gpu.stock_megatron.results import reports_beyond
-from tests.megatron.operations.test_what_a_job_leaves import find_optional_packages
-from tests.megatron.recoveries.test_losing_etcd import FLAGS, Nodes, environment
+from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import TINY, kill, run_job
-from tests.support.launcher import launch_forked
+from tests.megatron.support.nodes import FLAGS, Nodes, environment
+from tests.support.launcher import launch_forked, lose
 
 __all__ = ["environment"]
 pytestmark = pytest.mark.chaos

@@ -10,9 +10,9 @@ import pytest
 
 from tests.add_ons import add_on, how_to_install
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.shrinking.test_fewer_replicas import samples
 from tests.megatron.support import PROGRAMS
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import samples
 
 pytestmark = pytest.mark.chaos
 

@@ -3,18 +3,11 @@
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.support import PROGRAMS
+from tests.megatron.support.hybrid import LAYERS, SCRIPT
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 from tests.megatron.support.shrinking import check_shrinks_and_grows
 
 pytestmark = pytest.mark.chaos
-
-SCRIPT = PROGRAMS / "pretrain_hybrid_layers.py"
-LAYERS = """--hybrid-layer-pattern MG*- --num-layers 4 --position-embedding-type none
---spec megatron.core.models.hybrid.hybrid_layer_specs hybrid_stack_spec --normalization RMSNorm
---swiglu --disable-bias-linear --mamba-state-dim 8 --mamba-head-dim 8 --mamba-num-groups 2
---linear-key-head-dim 8 --linear-value-head-dim 8 --linear-num-key-heads 2
---linear-num-value-heads 4"""
 
 
 def test_a_spare_continues_on_the_same_bits(stock, tmp_path):

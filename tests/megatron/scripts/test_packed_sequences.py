@@ -8,18 +8,14 @@ import torch
 from tests.add_ons import add_on
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
-from tests.megatron.shrinking.test_fewer_replicas import FLAGS, WRAPPER, assert_same_training
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT as UNPACKED
-from tests.megatron.support import PROGRAMS
 from tests.megatron.support.guests import check_like_stock, degrees
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import FLAGS, WRAPPER, assert_same_training
+from tests.megatron.support.numbered import SCRIPT as UNPACKED
+from tests.megatron.support.packed import OPTIONS, PACKED, SFT
 
 pytestmark = pytest.mark.chaos
 
-OPTIONS = {"script": PROGRAMS / "pretrain_packed.py", "transformer_engine": True}
-PACKED = f"""{SMALL} --train-iters 5 --mock-data --null-tokenizer-pad-id 0
---no-create-attention-mask-in-dataloader"""
-SFT = f"{PACKED} --sft"
 VARLEN = f"{PACKED} --use-varlen-dataset --calculate-per-token-loss --max-seqlen-per-dp-cp-rank 32"
 
 

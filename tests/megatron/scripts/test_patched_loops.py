@@ -1,11 +1,10 @@
 """A script that replaces functions of Megatron's loop gets the protection that is still safe."""
 
-from importlib.metadata import distribution
-
 import pytest
 
 from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.copied_loop import copy_loop
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 
 FLAGS = SMALL, TUNED, LOCAL_LAYERS
@@ -19,21 +18,6 @@ def test_replaced_and_wrapped_functions_keep_the_snapshots(stock, tmp_path):
     check_same_bits(job, stock(*FLAGS, ranks=2))
     assert job.entries("plan")[-1]["state_source"] == "peers"
     assert len({line["samples"] for line in job.run.steps}) == 1
-
-
-def copy_loop(folder, average):
-    """Write a copy that imports Megatron's evaluation, and whose setup also returns `average`."""
-    source = distribution("megatron-core").locate_file("megatron/training/training.py").read_text()
-    source = source.replace("from . ", "from megatron.training ")
-    source = source.replace("from .", "from megatron.training.")
-    for old, new in (
-        ("return model, optimizer, opt", f"return model, {average}, optimizer, opt"),
-        ("optimizer, opt_param_scheduler = setup", "_, optimizer, opt_param_scheduler = setup"),
-    ):
-        assert old in source
-        source = source.replace(old, new)
-    source += "from megatron.training.training import evaluate_and_print_results\n"
-    (folder / "copied_loop.py").write_text(source)
 
 
 def test_a_copy_of_the_loop_recovers_in_place_on_fewer_replicas(stock, tmp_path):

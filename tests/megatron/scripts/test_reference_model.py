@@ -6,10 +6,10 @@ from importlib.metadata import version
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.scripts.test_any_version import installed
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.installation import installed
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT
 
 
 @pytest.mark.chaos

@@ -9,8 +9,8 @@ import yaml
 from everstep.elastic.store.private_etcd import PrivateEtcd
 from tests.e2e.torchrun.jobs import SECONDS, Job
 from tests.gpu.stock_megatron.oracle import FOCAL
-from tests.megatron.recoveries.test_on_several_hosts import environment  # noqa: F401
 from tests.megatron.support.jobs import SETTINGS, TINY, run_job
+from tests.megatron.support.nodes import environment  # noqa: F401
 from tests.support.launcher import launch_forked
 
 SCRIPT = """

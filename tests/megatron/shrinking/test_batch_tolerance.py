@@ -1,29 +1,31 @@
 """With train.batch_tolerance, a job trains as stock Megatron would with the same batch sizes."""
 
-import json
 import re
 from functools import partial
 from itertools import accumulate, groupby
-from pathlib import Path
 
 import pytest
 
 from tests.gpu.stock_megatron.oracle import run_stock
-from tests.megatron.operations.test_reruns_from_memory import anomalies, wrong
-from tests.megatron.operations.test_updates import run_with, update
-from tests.megatron.scripts.test_any_version import installed
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, logged, samples
 from tests.megatron.support import guests
+from tests.megatron.support.batches import (
+    OPTIONS,
+    TOLERANCE,
+    forget_abandoned_samples,
+    trained_on,
+)
 from tests.megatron.support.bridge_jobs import EXACT, STOCK, run_recipe
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS, SHARDED
+from tests.megatron.support.installation import installed
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import logged
+from tests.megatron.support.reruns import anomalies, wrong
+from tests.megatron.support.updates import run_with, update
 
 UNSIZED = re.sub(r"--(train-iters|lr-warmup-iters|global-batch-size) \d+", "", guests.FLAGS)
 FLAGS = f"{UNSIZED} {SHARDED} --lr-warmup-samples 20 --samples 400"
 SAVES = "--save saved --load saved --save-interval 100"
-OPTIONS = {"script": SCRIPT, "transformer_engine": True}
-TOLERANCE = ["train.batch_tolerance=0.13"]
-FIRST_FOR_VALIDATION = 10**6
 
 
 def sizes(job):
@@ -34,15 +36,6 @@ def stretches(job):
     """The batch size and the last iteration of each series of equal batches."""
     for size, lines in groupby(job.run.steps, lambda line: line["samples"]):
         yield size, [*lines][-1]["step"] + 1
-
-
-def trained_on(run):
-    """The samples that the script has read for training, by Megatron's consumed samples."""
-    read = {}
-    for (consumed, _), microbatches in samples(run).items():
-        if numbers := {n for each in microbatches for n in each if n < FIRST_FOR_VALIDATION}:
-            read[consumed] = numbers
-    return read
 
 
 def check_steps(job, runs):
@@ -113,23 +106,6 @@ def test_a_job_shrinks_grows_and_moves_to_torchrun_with_each_sample_once(tmp_pat
     assert list(run_stock(tmp_path, *flags, ranks=3, **OPTIONS).steps) == [11, 12]
     read = [number for _, step in sorted(trained_on(job).items()) for number in sorted(step)]
     assert read == list(range(sum(sizes(job)) + 2 * 18))
-
-
-def forget_abandoned_samples():
-    """A patch: new ranks delete the records of the steps that they will do again."""
-    from everstep.trainer.megatron_loop.adapter.snapshots.state import counters
-    from everstep.trainer.megatron_loop.rank.steps import Steps
-
-    built = Steps.model_built
-
-    def forgetting(steps, state):
-        built(steps, state)
-        consumed = counters().consumed_train_samples
-        for file in Path().glob("samples-*.jsonl") if steps._assignment.rank == 0 else ():
-            lines = file.read_text().splitlines(keepends=True)
-            file.write_text("".join(line for line in lines if json.loads(line)[0][0] < consumed))
-
-    Steps.model_built = forgetting
 
 
 @pytest.mark.parametrize("loss", ["--mean-loss", "--calculate-per-token-loss"])

@@ -8,9 +8,10 @@ from operator import itemgetter
 
 import pytest
 
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED, VIRTUAL
+from tests.megatron.support.flags import SHARDED, VIRTUAL
 from tests.megatron.support.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import SCRIPT
 
 pytestmark = pytest.mark.chaos
 

@@ -7,18 +7,12 @@ import torch
 
 from everstep.trainer.launch.exit_codes import ExitCode
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.support import PROGRAMS
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.mimo import FLAGS, OPTIONS
 
 pytestmark = pytest.mark.chaos
 
-OPTIONS = {
-    "script": PROGRAMS / "pretrain_captions.py",
-    "transformer_engine": True,
-}
-FLAGS = f"""{SMALL} --calculate-per-token-loss --use-distributed-optimizer
---untie-embeddings-and-output-weights"""
 # Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
 SMOOTH = "--hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3"
 TP2 = "--tensor-model-parallel-size 2"

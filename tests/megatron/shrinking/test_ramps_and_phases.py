@@ -9,9 +9,10 @@ from everstep.trainer.data.batch_log import find_batch
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import run_stock
 from tests.gpu.stock_megatron.results import bit_differences
-from tests.megatron.recoveries.test_failing_saves import check_saves, fail_writes
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, samples
+from tests.megatron.support.installation import PLAIN
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT, samples
+from tests.megatron.support.saves import check_saves, fail_writes
 
 pytestmark = pytest.mark.chaos
 
@@ -20,7 +21,6 @@ RAMP = SMALL.replace("--global-batch-size 8", "--step-batch-size-schedule 0:4,19
 RAMP += f" {TUNED} --samples 40"
 """Three steps of 4 samples, and three of 8."""
 SAVES = "--save saved --load saved --save-interval 100"
-PLAIN = Path(__file__).parents[2] / "gpu/stock_megatron/pretrain_plain.py"
 CORPUS = Path(__file__).parents[2] / "released/34fa3e2/corpus"
 again = partial(kill, heal_at_step=0)
 

@@ -5,20 +5,13 @@ from functools import partial
 import pytest
 import torch
 
-from tests.megatron.recoveries.test_cuda_graphs import GRAPHS, SHORT
-from tests.megatron.scripts.test_bridge import check_on_fewer_replicas
-from tests.megatron.shrinking.test_fewer_replicas import (
-    EXPERTS,
-    SCRIPT,
-    VIRTUAL,
-    Job,
-    assert_same_training,
-    differences,
-)
-from tests.megatron.support.bridge_jobs import EXACT, STOCK, run_recipe
+from tests.megatron.support.bridge_jobs import EXACT, STOCK, check_on_fewer_replicas, run_recipe
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS, VIRTUAL
+from tests.megatron.support.graphs import GRAPHS, SHORT
 from tests.megatron.support.guests import FLAGS, check_like_stock, degrees, run_with_guests
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import SCRIPT, Job, assert_same_training, differences
 
 ROUTERS = "--cuda-graph-modules attn moe_router"
 

@@ -6,13 +6,12 @@ import pytest
 import torch
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT, SHARDED, samples
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import EXPERTS, SHARDED
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT, samples
+from tests.megatron.support.without_a_spare import FLAGS
 
-# Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
-FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 11
---global-batch-size 18 --eval-interval 5"""
 EXPERT_GROUPS = "--expert-model-parallel-size 2 --global-batch-size 12 --micro-batch-size 1"
 LAYOUTS = [
     pytest.param(f"{SHARDED} {EXPERTS}", 3, 2, id="MoE"),

@@ -13,13 +13,12 @@ from everstep.elastic.checkpoint.megatron_tracker import iterations
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
 from tests.gpu.stock_megatron.oracle import FOCAL, run_stock
 from tests.gpu.stock_megatron.results import bit_differences
-from tests.megatron.operations import test_loss_spikes as spikes
-from tests.megatron.operations import test_rollback_requests as rollbacks
-from tests.megatron.operations.test_benchmarks_of_the_loop import run
-from tests.megatron.operations.test_reruns_from_memory import SAVES, anomalies
-from tests.megatron.recoveries.test_failing_saves import NO_EARLY_RETRY, check_saves, fail_writes
-from tests.megatron.state.test_saves_on_mounts import cut_off_in_a_save
+from tests.megatron.support import rollbacks, spikes
+from tests.megatron.support.commands import run
 from tests.megatron.support.jobs import TINY, check_in_place, check_same_bits, kill, run_job
+from tests.megatron.support.mounted_saves import cut_off_in_a_save
+from tests.megatron.support.reruns import SAVES, anomalies
+from tests.megatron.support.saves import NO_EARLY_RETRY, check_saves, fail_writes
 
 pytest.importorskip("nvidia_resiliency_ext", reason="see the first lines of this file")
 FLAGS = (SMALL, TUNED, "--train-iters 8")

@@ -12,10 +12,11 @@ from everstep.elastic.protocol.messages import DrainRequested, Quiesce
 from everstep.trainer.operations.running_job import RunningJob
 from tests.add_ons import add_on
 from tests.e2e.torchrun.jobs import until
-from tests.megatron.operations.test_reruns_from_memory import anomalies, wrong
-from tests.megatron.operations.test_what_a_job_leaves import everstep, find_optional_packages
+from tests.megatron.support.commands import everstep
 from tests.megatron.support.disturbances import signal_the_job, wait_for_growth
+from tests.megatron.support.installation import find_optional_packages
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
+from tests.megatron.support.reruns import anomalies, wrong
 
 STEPS = 38
 FLAGS = *TINY, f"--train-iters {STEPS}"

@@ -3,14 +3,11 @@
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS
+from tests.megatron.support.flags import EXPERTS, FSDP, FULLY_SHARDED
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
 from tests.megatron.support.shrinking import check_shrinks_and_grows
 
-FSDP = """--use-megatron-fsdp --ckpt-format fsdp_dtensor --use-distributed-optimizer
---megatron-fsdp-main-grads-dtype fp32"""
-ALL = f"{FSDP} --data-parallel-sharding-strategy optim_grads_params"
-HSDP = f"{ALL} --num-distributed-optimizer-instances 2"
+HSDP = f"{FULLY_SHARDED} --num-distributed-optimizer-instances 2"
 SHORT = f"{SMALL} --bf16 --train-iters 4 --global-batch-size 4 --micro-batch-size 1 --eval-iters 0"
 
 
@@ -21,7 +18,7 @@ def chaos(name, *values):
 @pytest.mark.parametrize(
     ("flags", "ranks"),
     [
-        pytest.param(ALL, 2, id="FSDP"),
+        pytest.param(FULLY_SHARDED, 2, id="FSDP"),
         chaos("HSDP", f"{HSDP} --save saved --save-interval 3", 4),
         chaos("ZeRO-1", f"{FSDP} --data-parallel-sharding-strategy optim", 2),
     ],
@@ -40,14 +37,16 @@ def test_a_spare_continues_on_the_same_bits(stock, tmp_path, flags, ranks):
 @pytest.mark.parametrize(
     ("flags", "full", "fewer"),
     [
-        chaos("FSDP", f"{ALL} --global-batch-size 3 --save saved --save-interval 5", 3, 2),
+        chaos(
+            "FSDP", f"{FULLY_SHARDED} --global-batch-size 3 --save saved --save-interval 5", 3, 2
+        ),
         chaos("HSDP", f"{HSDP} --global-batch-size 4", 4, 2),
         chaos(
             "outer shards", f"{HSDP} --outer-dp-sharding-strategy optim --global-batch-size 4", 4, 2
         ),
         chaos(
             "TP and experts",
-            f"""{ALL} {EXPERTS} --tensor-model-parallel-size 2 --sequence-parallel
+            f"""{FULLY_SHARDED} {EXPERTS} --tensor-model-parallel-size 2 --sequence-parallel
         --expert-model-parallel-size 2 --expert-tensor-parallel-size 1 --global-batch-size 2""",
             4,
             2,

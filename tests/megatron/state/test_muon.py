@@ -6,9 +6,10 @@ from importlib.util import find_spec
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.scripts.test_any_version import installed
-from tests.megatron.shrinking.test_fewer_replicas import EXPERTS, SCRIPT
+from tests.megatron.support.flags import EXPERTS
+from tests.megatron.support.installation import installed
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT
 from tests.megatron.support.shrinking import check_shrinks_and_grows
 
 pytestmark = pytest.mark.skipif(not find_spec("emerging_optimizers"), reason="needs Muon's package")

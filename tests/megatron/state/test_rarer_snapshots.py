@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.operations import test_bad_data as bad_data
-from tests.megatron.operations.test_what_a_job_leaves import everstep
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED
-from tests.megatron.shrinking.test_without_a_spare import FLAGS
+from tests.megatron.support import bad_data
+from tests.megatron.support.commands import everstep
 from tests.megatron.support.disturbances import wait_for_growth
+from tests.megatron.support.flags import SHARDED
 from tests.megatron.support.jobs import TINY, check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT
+from tests.megatron.support.without_a_spare import FLAGS
 
 
 def limit_host_memory(snapshots, when_shrunk=0):

@@ -6,12 +6,13 @@ from functools import partial
 import pytest
 
 from tests.gpu.stock_megatron.jobs import SMALL, TUNED
-from tests.megatron.operations.test_what_a_job_leaves import everstep
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, SHARDED
-from tests.megatron.shrinking.test_without_a_spare import FLAGS
 from tests.megatron.support import PROGRAMS
+from tests.megatron.support.commands import everstep
 from tests.megatron.support.disturbances import signal_the_job, wait_for_growth
+from tests.megatron.support.flags import SHARDED
 from tests.megatron.support.jobs import check_same_bits, kill, run_job
+from tests.megatron.support.numbered import SCRIPT
+from tests.megatron.support.without_a_spare import FLAGS
 
 ODD_STATE = PROGRAMS / "pretrain_odd_state.py"
 TURNED_OFF = {"settings": ["megatron.snapshots=false"], "transformer_engine": True}

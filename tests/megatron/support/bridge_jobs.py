@@ -6,6 +6,7 @@ import random
 from contextlib import chdir
 from unittest.mock import patch
 
+import pytest
 import torch
 from safetensors.torch import save_file
 
@@ -91,3 +92,15 @@ def write_base(folder, seed=0):
         lines = (json.dumps({"input": text(), "output": text()}) + "\n" for _ in range(20))
         (folder / f"{split}.jsonl").write_text("".join(lines))
     return base
+
+
+def check_on_fewer_replicas(job, reference, weight_tolerance=1e-5):
+    assert job.run.summary["outcome"] == "completed", job.run.output
+    assert [len(plan["degrees"]) for plan in job.entries("plan")] == [3, 2]
+    assert [line["loss"] for line in job.run.steps] == pytest.approx(reference.losses, abs=1e-5)
+    ours, theirs = job.ranks.ranks[0], reference.ranks[0]
+    torch.testing.assert_close(ours.weights, theirs.weights, atol=weight_tolerance, rtol=0)
+    (validated,) = (line["valid_loss"] for line in job.run.steps if line.get("valid_loss"))
+    log = (reference.folder / "rank-2.log").read_text()
+    logged = log.partition("loss at iteration 4 | lm loss value:")[2].split()[0]
+    assert validated == pytest.approx(float(logged), abs=1e-5)

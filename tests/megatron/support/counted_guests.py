@@ -10,8 +10,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from everstep.trainer.selftest.commands import RunError
 from tests.gpu.stock_megatron.results import NO_TRACES
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import SCRIPT
 
 SETTINGS = "megatron.damaged_replicas=guest", "health.heartbeat_timeout_seconds=120"
 

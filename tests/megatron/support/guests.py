@@ -9,8 +9,8 @@ import torch
 
 from tests.gpu.stock_megatron import results
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, samples
 from tests.megatron.support.jobs import run_job
+from tests.megatron.support.numbered import SCRIPT, samples
 
 # Dropout masks depend on the layout. A large epsilon keeps Adam from hiding a wrong scale of the
 # gradient, and from amplifying the rounding errors of gradients that should be zero.
@@ -18,6 +18,7 @@ FLAGS = f"{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --mic
 # The model is so small that the planner would always find dropping faster, and that a step
 # is all communication.
 SETTINGS = ("megatron.damaged_replicas=guest", "megatron.network_gbps=1e12")
+SHORT = f"{FLAGS} --train-iters 4 --eval-interval 3 --lr-warmup-iters 1"
 
 
 def run_with_guests(folder, *flags, settings=(), patches=(), **options):

@@ -3,6 +3,7 @@
 docs/tested.md has the sources for each kind of failure. GPU 1 is always the one that fails.
 """
 
+import ctypes
 import os
 import shutil
 import signal
@@ -12,7 +13,6 @@ from itertools import count
 from benchmarks.lib import fake_nvml
 from benchmarks.lib.fake_nvml import ACTION_EVENT, RECOVERY_ACTION, XID_EVENT
 from everstep.trainer.emulator import hardware
-from tests.megatron.recoveries.test_nvlink_domains import use_fake_driver
 
 RESET, REBOOT, DRAIN_AND_RESET = 1, 2, 4
 GPU_IS_LOST = 15
@@ -134,3 +134,11 @@ class Host:
     def _log(self, *lines):
         with (self.root / "dev/kmsg").open("a") as log:
             log.writelines(f"4,1,0,-;{line}\n" for line in lines)
+
+
+def use_fake_driver(library, answers):
+    """A patch: NVML is the mock."""
+    import pynvml
+
+    os.environ[fake_nvml.VARIABLE] = str(answers)
+    pynvml.nvmlLib = ctypes.CDLL(library)

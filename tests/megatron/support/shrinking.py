@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from tests.gpu.stock_megatron.jobs import SMALL
-from tests.megatron.shrinking.test_fewer_replicas import SCRIPT, samples
 from tests.megatron.support.disturbances import wait_for_growth
 from tests.megatron.support.jobs import kill, run_job
+from tests.megatron.support.numbered import SCRIPT, samples
 
 # Dropout masks depend on the layout, and Adam would amplify the rounding of tiny gradients.
 FLAGS = f"""{SMALL} --hidden-dropout 0 --attention-dropout 0 --adam-eps 1e-3 --train-iters 11

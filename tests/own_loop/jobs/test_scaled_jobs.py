@@ -5,25 +5,14 @@ import json
 from contextlib import ExitStack
 
 import pytest
-from typer.testing import CliRunner
 
 from everstep.elastic.store.private_etcd import PrivateEtcd
-from everstep.trainer.cli.main import app
 from tests.e2e.torchrun.jobs import Job, until
 from tests.own_loop.jobs.paced import PACED
+from tests.support.cli import call, scale
 from tests.support.launcher import SMALL_JOB, launch
 
 pytestmark = pytest.mark.chaos
-
-
-def call(*words):
-    return CliRunner().invoke(app, [*map(str, words)])
-
-
-def scale(where, replicas, *more):
-    result = call("scale", where, "--replicas", replicas, "--timeout", 240, *more)
-    assert result.exit_code == 0, result.output
-    return result.output
 
 
 def healthy_status(job):

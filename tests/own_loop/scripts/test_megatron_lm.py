@@ -3,7 +3,6 @@
 import json
 import re
 from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 import yaml
@@ -15,15 +14,11 @@ from everstep.trainer.weights.commands import export
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 from everstep.trainer.weights.sources import Saved
 from tests.e2e.scripts.command import kill, run_script
+from tests.e2e.scripts.focal_job import BASE, SCRIPT, STEPS
 from tests.own_loop.jobs.checks import check_like_calm
 
 pytestmark = pytest.mark.skipif(not find_spec("megatron.training"), reason="megatron-core is old")
 
-SCRIPT = Path(__file__).parents[2] / "e2e/scripts/pretrain_focal.py"
-BASE = """--num-layers 4 --hidden-size 32 --num-attention-heads 8 --seq-length 12 --vocab-size 62
---max-position-embeddings 12 --make-vocab-size-divisible-by 16 --micro-batch-size 1 --lr 0.01
---hidden-dropout 0 --attention-dropout 0 --eval-interval 5 --eval-iters 1"""
-STEPS = "--train-iters 6 --global-batch-size 8"
 EXACT = "--set train.dtype=float64"
 
 

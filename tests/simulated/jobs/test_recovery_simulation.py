@@ -16,12 +16,10 @@ from clock import Violation
 from guest_world import GuestWorld
 from megatron_world import MegatronWorld
 from random_faults import Kind, SimFault
+from seed_count import SEEDS
 from world import Ended, World
 
 from everstep.elastic.leader.term import Term
-
-SEEDS = int(os.environ.get("EVERSTEP_SIM_SEEDS", "200"))
-
 
 HALVES = range(2)
 """Parts of the seeds that can be played side by side."""

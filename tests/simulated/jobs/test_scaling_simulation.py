@@ -8,7 +8,7 @@ import os
 
 import pytest
 from scaling_world import ScaledGuestWorld, ScaledMegatronWorld, ScaledWorld
-from test_recovery_simulation import SEEDS
+from seed_count import SEEDS
 
 
 @pytest.mark.parametrize("kind", [ScaledWorld, ScaledMegatronWorld, ScaledGuestWorld])

@@ -13,15 +13,15 @@ from everstep.health.hardware import HardwareHealth
 from everstep.health.kernel_lines import KernelLines
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.signals import Message
-from tests.unit.health import test_traces
+from tests.unit.health import trace_replay
 
-TRACES = Path(test_traces.__file__).parent / "traces"
+TRACES = Path(trace_replay.__file__).parent / "traces"
 
 
 def check_finds(trace: str) -> None:
     """The failures of this trace are not what they should be."""
     path = TRACES / f"{trace}.jsonl"
-    assert test_traces.failures_of(path) != path.with_suffix(".txt").read_text()
+    assert trace_replay.failures_of(path) != path.with_suffix(".txt").read_text()
 
 
 def always(answer: object) -> Callable[..., object]:

@@ -4,10 +4,10 @@ import pytest
 from builders import committed, step_done
 from msgspec.structs import replace
 from stage import running
-from test_slow_user_code import entries, fenced
 
 from everstep.elastic.protocol.messages import NodeProgress
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileState
+from tests.unit.elastic.controller.effect_filters import entries, fenced
 
 
 def reports(stage, member, state, steps=20):

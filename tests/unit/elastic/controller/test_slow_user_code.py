@@ -1,28 +1,17 @@
 """A worker that waits for data or runs a callback is reported, and is not killed for being late."""
 
 from builders import committed
-from journals import fields_of
 from stage import running
 
-from everstep.elastic.controller.events import Send
 from everstep.elastic.controller.phases import Phase
-from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.messages import Fence, NodeProgress, UserCodeSlow
+from everstep.elastic.protocol.messages import NodeProgress, UserCodeSlow
 from everstep.health.heartbeat import Activity
+from tests.unit.elastic.controller.effect_filters import entries, fenced
 
 
 def waits(stage, member, seconds):
     slow = UserCodeSlow(member, 4, Activity.DATA, seconds, stage.now)
     return stage.handle(NodeProgress(member.device.node, (slow,)))
-
-
-def entries(effects):
-    return [(each.event, fields_of(each)) for each in effects if isinstance(each, JournalEntry)]
-
-
-def fenced(effects):
-    sent = (each.message for each in effects if isinstance(each, Send))
-    return [each.member for each in sent if isinstance(each, Fence)]
 
 
 def test_the_journal_has_the_begin_and_the_end_of_a_wait_of_many_workers():

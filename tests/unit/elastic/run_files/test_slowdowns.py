@@ -5,7 +5,6 @@ import random
 
 import msgspec
 import pytest
-from test_goodput import Run
 
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.run_files import cached_stats
@@ -16,6 +15,7 @@ from everstep.elastic.run_files.status import job_status
 from everstep.elastic.run_files.workloads import Workload, Workloads
 from everstep.trainer.views.report import report
 from everstep.trainer.views.status_rows import status_rows
+from tests.unit.elastic.run_files.scripted_run import Run
 
 LAUNCH = {"command_digest": "a", "code": {"pretrain.py": "1", "model.py": "1"}}
 EDITED = {"code": {"pretrain.py": "1", "model.py": "2"}, "changed_code": ["model.py"]}

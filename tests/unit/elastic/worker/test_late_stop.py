@@ -7,13 +7,13 @@ import torch
 from builders import job_clock
 from machines import adopt
 from stage import running
-from test_worker_report import VOTE, Nothing, Wire
 
 from everstep.elastic.protocol.messages import Quiesce
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.own_loop import runtime
 from everstep.ntp.uneven.comm.communicator import GroupSettings
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
+from tests.unit.elastic.worker.worker_mocks import VOTE, Nothing, Wire
 
 LIMIT = 30.0
 

@@ -2,51 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 import torch
 from builders import job_clock
 from machines import adopt
 from stage import running
 
-from everstep.elastic.protocol.messages import StepDone, StepMetrics
+from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.heartbeat import HeartbeatSender
 from everstep.elastic.worker.own_loop import runtime
 from everstep.elastic.worker.own_loop.runtime import Worker
-from everstep.elastic.worker.own_loop.trainable import StepOutcome
 from everstep.ntp.uneven.comm.communicator import GroupSettings
 from everstep.ntp.uneven.comm.process_groups import ProcessGroups
-
-VOTE = (1.0, 2.0)
-
-
-class Wire:
-    """A link that keeps what is sent."""
-
-    def __init__(self) -> None:
-        self.sent: list[Any] = []
-        self.kept: list[Any] = []
-
-    def send(self, message: Any) -> None:
-        self.sent.append(message)
-
-    def send_later(self, message: Any) -> None:
-        self.kept.append(message)
-
-
-class Nothing:
-    """A trainable whose steps are empty."""
-
-    def __init__(self, sharded_digest: int | None) -> None:
-        self._sharded_digest = sharded_digest
-
-    def apply(self, step: int, vote: tuple[float, ...]) -> None:
-        assert vote == VOTE
-
-    def describe(self, step: int, vote: tuple[float, ...]) -> StepOutcome:
-        return StepOutcome(StepMetrics(2.0, 1.0, 64, "cafe"), self._sharded_digest, None)
+from tests.unit.elastic.worker.worker_mocks import VOTE, Nothing, Wire
 
 
 def commit_a_step(

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 from msgspec import structs
-from test_megatron_start import job, saved
 
 from everstep.elastic.allocation import node_rendezvous
 from everstep.elastic.allocation.allocation import Allocation
@@ -25,6 +24,7 @@ from everstep.elastic.store.job_clock import HostClocks
 from everstep.health.node_signals import NodeState
 from everstep.trainer.launch import allocation_meeting
 from everstep.trainer.launch.allocation_meeting import Rendezvous
+from tests.unit.trainer.launch.starting_job import job, saved
 
 __all__ = ["job"]
 

@@ -7,6 +7,9 @@ import pytest
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.script import save_names
+from tests.unit.trainer.launch.launch_clock import clock
+
+__all__ = ["clock"]
 
 CASES = {
     "a date": ("/ck/0101", "/ck/0102", "/ck/0102", False, True),
@@ -28,11 +31,6 @@ CASES = {
     "a numbered experiment": ("/ck/exp1", "/ck/exp2", "/ck/exp2", True, False),
     "another --save": ("/old/1200", "/ck/1300", "/ck/1301", True, False),
 }
-
-
-@pytest.fixture(autouse=True)
-def clock(monkeypatch):
-    monkeypatch.setattr(save_names, "wall_clock", lambda: datetime(2027, 1, 2, 13, 1, tzinfo=UTC))
 
 
 @pytest.mark.parametrize(("first", "now", "again", "is_new", "keeps"), CASES.values(), ids=CASES)

@@ -20,31 +20,21 @@ from everstep.trainer.config.facts import (
     with_facts_of,
 )
 from everstep.trainer.config.file import load, merged
-from everstep.trainer.config.script import Script
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.inspection import update
 from everstep.trainer.launch import earlier_facts
 from everstep.trainer.launch.job_code import open_script
-from everstep.trainer.launch.megatron.flags import Flags, config_of_flags
 from everstep.trainer.launch.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.megatron_loop.rank.differences import Comparison
-from tests.unit.trainer.launch.test_first_save import clock  # noqa: F401
-from tests.unit.trainer.launch.test_megatron_start import job, saved, saved_whole  # noqa: F401
+from tests.unit.trainer.launch.launch_clock import clock  # noqa: F401
+from tests.unit.trainer.launch.read_facts import FACTS, config_of, loads, saves
+from tests.unit.trainer.launch.starting_job import (
+    job,  # noqa: F401
+    saved,
+    saved_whole,
+)
 
-FACTS = {
-    "script": {"world_size": 8},
-    "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
-    "megatron": {},
-    "train": {
-        "steps": 100,
-        "global_batch_size": 8,
-        "micro_batch_size": 1,
-        "seq_length": 8,
-        "dtype": "bfloat16",
-    },
-    "checkpoint": {"location": "/save", "every_steps": 10},
-}
 TP4 = {"parallel": {"tensor": 4, "replicas": 2}}
 RAMP = {"train": {"batch_ramp": [{"samples": 4, "steps": 10}]}}
 RELEASED = [
@@ -52,18 +42,6 @@ RELEASED = [
     for path in sorted(Path(__file__).parents[3].glob("released/**/config.yaml"))
     if yaml.safe_load(path.read_text()).get("script", {}).get("loop") == "megatron"
 ]
-
-
-def config_of(changes):
-    return config_of_flags(Script("/train.py", (), 8), Flags(merged(FACTS, changes), [], (), ()))
-
-
-def loads(**flags):
-    return {"megatron": {"load": flags}}
-
-
-def saves(folder):
-    return {"checkpoint": {"location": folder}} | loads(folder=folder)
 
 
 def differences(hinted, real, in_load=None, **plan):

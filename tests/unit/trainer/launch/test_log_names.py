@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 import yaml
-from test_megatron_start import complete, job, saved
+from journals import complete
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.log_names import train_alike
@@ -24,6 +24,7 @@ from everstep.trainer.launch.allocation_meeting import Rendezvous
 from everstep.trainer.launch.megatron.first_save import has_new_arguments, save_of_first_node
 from everstep.trainer.launch.prepare import all_settings
 from tests.run_settings import write_settings
+from tests.unit.trainer.launch.starting_job import job, saved
 
 __all__ = ["job"]
 

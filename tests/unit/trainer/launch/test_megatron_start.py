@@ -11,7 +11,6 @@ import shutil
 import zipfile
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import Mock
 
 import msgspec
@@ -20,7 +19,6 @@ import torch
 import yaml
 from failing_storage import failing_reads
 from journals import complete
-from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.checkpoint.last_load import LAST_LOAD
@@ -36,137 +34,40 @@ from everstep.elastic.checkpoint.megatron_tracker import (
 from everstep.elastic.checkpoint.skipped import SKIPPED
 from everstep.elastic.launch.run_spec import record_restart
 from everstep.elastic.leader.checkpoint_location import SaveLocation
-from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.messages import CheckpointRefused
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.job_stats import JobStats
-from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.run_files.lines import read_journal
 from everstep.elastic.run_files.rollbacks import roll_back
 from everstep.elastic.run_files.summary import summarize
 from everstep.elastic.snapshots.checksums import checksums_of
-from everstep.elastic.snapshots.files import shard_name, shards_on_disk, write_shard
+from everstep.elastic.snapshots.files import shard_name, write_shard
 from everstep.elastic.store.job_clock import HostClocks, JobClock
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
-from everstep.trainer.config.file import ConfigError, load, overridden
+from everstep.trainer.config.file import ConfigError, load
 from everstep.trainer.config.parallel_sizes import unfollowed_changes
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch import preflight
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.megatron import flags as megatron_flags
-from everstep.trainer.launch.megatron.flags import Flags, job_settings, read_flags
-from everstep.trainer.launch.prepare import RunRefused, prepare
-from everstep.trainer.launch.process_role import Existing, Role
+from everstep.trainer.launch.megatron.flags import read_flags
+from everstep.trainer.launch.prepare import RunRefused
+from everstep.trainer.launch.process_role import Role
 from everstep.trainer.megatron_loop.checkpoints import loading
-from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
 from everstep.trainer.megatron_loop.state.snapshot_layout import Index
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.script import snapshot
-from tests.run_settings import write_settings
+from tests.unit.trainer.launch.starting_job import (
+    ATTEMPT,
+    WHOLE,
+    command,
+    goes_back,
+    job,
+    saved,
+    saved_whole,
+)
 
-WHOLE = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/saved/iter_0000004"
-
-
-class Job:
-    """Four replicas at TP2 on two nodes, with --save and a run directory in `folder`."""
-
-    def __init__(self, folder):
-        self.folder, self.save, self.run_dir = folder, folder / "save", folder / "save/run"
-        self.script = Script(str(folder / "pretrain.py"), (), 8)
-        Path(self.script.path).touch()
-        self.settings = {
-            "script": {"world_size": 8},
-            "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
-            "megatron": {},
-            "train": {"steps": 100, "global_batch_size": 8, "micro_batch_size": 1, "seq_length": 8},
-            "checkpoint": {"location": str(self.save), "every_steps": 10},
-        }
-
-    def flags(self, _script=None):
-        return Flags(self.settings, [], (), ())
-
-    def config(self, *overrides, allocation=None):
-        health = overridden(overrides).get("health", {})
-        tree = job_settings(self.script, self.flags(), health) | {"cluster": {"nodes": 2}}
-        (self.folder / "job.yaml").write_text(yaml.safe_dump(tree))
-        return load(self.folder / "job.yaml", overrides, allocation)
-
-    def prepare(self, *overrides, role=None, **load_flags):
-        snapshot.release()
-        paths = {name: str(each) for name, each in load_flags.items() if isinstance(each, Path)}
-        self.settings["megatron"]["load"] = load_flags | paths
-        config = self.config(*overrides)
-        return prepare(config, (), self.run_dir, role or Role.launcher(config, Existing.RESUME))
-
-    def start(self, **load_flags):
-        rules = self.prepare(**load_flags).run.shape.megatron
-        return rules.first_step, rules.saved is not None
-
-    def controlled(self, *iterations, runs=True, **load_flags):
-        """A start with a real controller and journal, whose ranks save these iterations."""
-        self.started_with, run, found = self.prepare(**load_flags)
-        self.run_dir.mkdir(parents=True, exist_ok=True)
-        recorder = Recorder(self.run_dir, "pretrain", {}, lambda *_: None)
-        restart = RestartEntry(loop="megatron")
-        recorder.add_entry(0.0, StartEntry(job="pretrain") if recorder.is_new else restart)
-        shape = replace(shape_of(), megatron=run.shape.megatron)
-        on_disk = shards_on_disk(str(self.save))
-        stage = MegatronStage(shape, recorder=recorder, runs=runs, on_disk=on_disk)
-        assert stage.plan.resume_step == found.iteration, found.describe(self.run_dir)
-        self.saves(stage, *iterations)
-        return stage
-
-    def trains(self, *iterations, **load_flags):
-        """Like `controlled`, and rank 0 does its work in --save. --load is --save by default."""
-        stage = self.controlled(**{"folder": self.save} | load_flags)
-        plan, config = stage.plan, self.started_with
-        rank = SimpleNamespace(rank=0, plan=plan, snapshots=plan.snapshots, config=config)
-        move_skipped(rank, plan.resume_step)
-        self.saves(stage, *iterations)
-        return stage
-
-    def saves(self, stage, *iterations):
-        for iteration in iterations:
-            stage.commit(iteration - 1)
-            (saved(self.save, iteration) / f"iter_{iteration:07}").mkdir(exist_ok=True)
-            stage.finalize(iteration - 1)
-
-    def replace_controller(self, stage):
-        """A controller that starts only now takes over."""
-        late = self.prepare(role=Role(has_controller=True)).run.shape.megatron
-        stage.shape = replace(stage.shape, megatron=late)
-        stage.succeed()
-
-    def has_run(self, steps, *events, loop="megatron", outcome="saved"):
-        self.run_dir.mkdir(parents=True, exist_ok=True)
-        last = {"step": steps - 1, "generation": 1, "tier": "shared"}
-        entries = [{"event": "start", "job": "pretrain"}, *({"event": e} | last for e in events)]
-        (self.run_dir / "journal.jsonl").write_text(
-            "".join(f"{json.dumps(complete(e))}\n" for e in entries)
-        )
-        (self.run_dir / "steps.jsonl").write_text(f'{{"step": {steps - 1}}}\n' if steps else "")
-        (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
-        write_settings(
-            self.run_dir / "config.yaml",
-            yaml.safe_dump({"script": {"loop": loop}, "checkpoint": self.settings["checkpoint"]}),
-        )
-
-    def has_snapshot(self, snapshot_id):
-        (folder := Path(snapshot_id.folder_in(str(self.save)))).mkdir(parents=True)
-        (folder / shard_name(0, 1, "token")).touch()
-
-
-def saved(folder, iteration):
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / TRACKER).write_text(f"{iteration}\n")
-    return folder
-
-
-def saved_whole(folder, iteration):
-    folder_of(saved(folder, iteration), iteration).mkdir(exist_ok=True)
-    (folder_of(folder, iteration) / METADATA).touch()
-    return folder
+__all__ = ["job"]
 
 
 def lose_memory(stage):
@@ -184,16 +85,6 @@ def refuse(stage):
     tier = Tier.SHARED if plan.checkpoint else Tier.LOCAL
     stage.report(0, CheckpointRefused(plan.generation, stage.ranks[0], what, "cut short", tier))
     stage.answer()
-
-
-@pytest.fixture
-def job(tmp_path, monkeypatch):
-    made = Job(tmp_path)
-    monkeypatch.setattr(megatron_flags, "read_flags", made.flags)
-    monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    yield made
-    snapshot.release()
 
 
 def test_the_run_has_the_workers_of_megatrons_loop_and_the_users_code(job, monkeypatch):
@@ -470,10 +361,6 @@ def test_an_order_is_not_repeated_after_a_snapshot_or_an_unreported_save(job):
     assert job.start(folder=job.save, step=10) == (20, True)
 
 
-def command(job, line):
-    job.script = Script(job.script.path, tuple(line.split()), job.script.world_size)
-
-
 def resize(job, tensor, replicas):
     job.settings["parallel"] |= {"tensor": tensor, "replicas": replicas}
     job.settings["script"]["world_size"] = tensor * replicas
@@ -483,18 +370,6 @@ def forget_newer_fields(job):
     record = json.loads((job.save / LAST_LOAD).read_text())
     del record["options"], record["parallel_sizes"]
     (job.save / LAST_LOAD).write_text(json.dumps(record))
-
-
-ATTEMPT = "--lr 1e-3 --iterations-to-skip 12 --global-batch-size 8 --seed 1"
-
-
-def goes_back(job, *iterations):
-    """The run returns to iteration 10 with the flags `ATTEMPT`."""
-    job.trains(10, 20)
-    command(job, ATTEMPT)
-    stage = job.trains(*iterations, step=10)
-    shutil.copy(job.folder / "job.yaml", job.run_dir / "config.yaml")
-    return stage
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])

@@ -9,7 +9,11 @@ import pytest
 from everstep.elastic.checkpoint.last_load import LAST_LOAD
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.launch.process_role import Role
-from tests.unit.trainer.launch.test_megatron_start import command, job, saved  # noqa: F401
+from tests.unit.trainer.launch.starting_job import (
+    command,
+    job,  # noqa: F401
+    saved,
+)
 
 MODEL = "--seq-length 8 --swiglu"
 FIRST = f"{MODEL} --data-args-path blend.txt"

@@ -27,12 +27,12 @@ from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import RunRefused
 from everstep.trainer.megatron_loop.checkpoints import loading
 from everstep.trainer.script.torchrun_flags import skip_flags
-from tests.unit.trainer.launch.test_megatron_start import (  # noqa: F401
+from tests.unit.trainer.launch.starting_job import (
     ATTEMPT,
     WHOLE,
     command,
     goes_back,
-    job,
+    job,  # noqa: F401
     saved,
 )
 

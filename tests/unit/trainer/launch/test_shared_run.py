@@ -28,7 +28,7 @@ from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.script import snapshot
 from tests.run_settings import write_settings
-from tests.unit.trainer.operations.test_stop import CONFIG
+from tests.unit.trainer.operations.released_config import RELEASED_CONFIG
 
 STOP = StopRequested.by_command(save=True)
 
@@ -104,7 +104,8 @@ def test_whoever_may_replace_a_runs_files_may_send_it_requests(tmp_path, of_run,
 def test_stop_uses_the_directory_without_the_key_of_etcd(tmp_path, monkeypatch):
     store = {"endpoints": ["127.0.0.1:1"], **dict.fromkeys(("ca", "cert", "key"), "/missing")}
     write_settings(
-        tmp_path / "config.yaml", json.dumps({**read_config(CONFIG.parent), "store": store})
+        tmp_path / "config.yaml",
+        json.dumps({**read_config(RELEASED_CONFIG.parent), "store": store}),
     )
     # This leaves the lock file of an earlier launch on one node.
     with held(tmp_path):

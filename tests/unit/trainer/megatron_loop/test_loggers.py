@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.utils.tensorboard import SummaryWriter
 
 from everstep.elastic.protocol.messages import StepDone, StepMetrics
@@ -19,6 +18,7 @@ from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.metrics import loggers as module
 from everstep.trainer.megatron_loop.metrics.logged_steps import Attempt, LoggedSteps
 from everstep.trainer.megatron_loop.metrics.loggers import Loggers, attempt_of
+from tests.support.curves import curve
 
 
 class Service:
@@ -83,11 +83,6 @@ def train(
     writer.add_scalar("loss", -1.0, last + 1)
     writer.close()
     return wandb
-
-
-def curve(folder: Path, tag: str) -> list[tuple[int, float]]:
-    events = EventAccumulator(str(folder / "curves"), purge_orphaned_data=False).Reload()
-    return sorted((each.step, each.value) for each in events.Scalars(tag))
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -12,8 +11,7 @@ from everstep.elastic.protocol.messages.requests import ASKED, StopRequested
 from everstep.elastic.run_files.run_dir import JOURNAL, LOCK, held
 from everstep.trainer.operations.running_job import RunningJob
 from everstep.trainer.operations.stop import stop_through_directory
-
-CONFIG = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/run/config.yaml"
+from tests.unit.trainer.operations.released_config import RELEASED_CONFIG
 
 
 class EarlierRequest(msgspec.Struct, tag="StopRequested", array_like=True):
@@ -46,7 +44,7 @@ def test_stop_does_not_wait_for_the_launcher_that_follows_at_once(tmp_path, monk
         write(event="finish", outcome="saved")
         (tmp_path / LOCK).write_text("process 2 on dgx0")
 
-    shutil.copy(CONFIG, tmp_path)
+    shutil.copy(RELEASED_CONFIG, tmp_path)
     write(event="start")
     monkeypatch.setattr(RunningJob, "request", end_and_launch_again)
     said = []

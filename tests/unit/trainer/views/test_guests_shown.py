@@ -1,58 +1,16 @@
 """Guests in the status, the live view and the metrics, from a real controller's entries."""
 
-import io
-
-import msgspec
 import pytest
-from journals import fields_of, typed
 from megatron_stage import MegatronStage, shape_of
-from rich.console import Console
 
-from everstep.elastic.config.cluster import ParallelConfig
-from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.planning.job_shape import GuestRules
-from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.messages import GuestsRefused
-from everstep.elastic.run_files.job_stats import JobStats
-from everstep.elastic.run_files.status import job_status
-from everstep.health.events import DeviceId
-from everstep.trainer.views.live import view
 from everstep.trainer.views.progress_text import guest_of
-from everstep.trainer.views.status import render
+from tests.unit.trainer.views.shown_runs import START, after_a_loss, journal_of, shown
 
 GUESTS = GuestRules(degrees=(1, 2, 3), always=True)
-START = {"event": "start", "at": 0.0, "job": "gpt", "loop": "megatron", "workers": 9}
 DROPPED = "a replica that loses a GPU is dropped, because "
-
-
-def after_a_loss(**rules):
-    stage = MegatronStage(shape_of(tensor=3, batch=24, **rules))
-    stage.commit(4)
-    stage.kill(DeviceId(0, 0))
-    stage.answer()
-    stage.run()
-    return stage
-
-
-def journal_of(stage):
-    entries = (each for each in stage.effects if isinstance(each, JournalEntry))
-    written = [{"event": each.event, "at": 1.0, **fields_of(each)} for each in entries]
-    return [START, *msgspec.json.decode(msgspec.json.encode(written))]
-
-
-def shown(entries):
-    """The rows of status, what the panel showed, and the metrics without labels."""
-    step_metrics, metrics, output = JobStats(), JobMetrics("1"), io.StringIO()
-    terminal = Console(file=output, width=160, force_terminal=True, _environ={"TERM": "xterm"})
-    with view(terminal, "gpt", ParallelConfig(tensor=3, replicas=3), 1000, "megatron") as listen:
-        for entry in entries:
-            for add in (step_metrics.add, metrics.add, listen):
-                add(typed(entry))
-    names, texts = render(job_status(step_metrics, 2.0)).columns
-    rows = dict(zip(names.cells, map(str, texts.cells), strict=True))
-    values = {each.name: each.samples[0].value for each in metrics.collect(2.0) if each.samples}
-    return rows, output.getvalue(), values
 
 
 def test_a_guest_is_shown_with_its_degree_and_samples():

@@ -1,9 +1,8 @@
 """What a recovery has kept, in the status, the live view, the metrics and the dry run."""
 
-from test_guests_shown import after_a_loss, journal_of, shown
-
 from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.views.recoveries_text import how_ranks_recover
+from tests.unit.trainer.views.shown_runs import after_a_loss, journal_of, shown
 
 KEPT = {
     **{"event": "ranks_kept", "at": 1.0, "generation": 2},

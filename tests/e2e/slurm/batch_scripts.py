@@ -1,0 +1,61 @@
+"""The manual's batch scripts, for a small job on Megatron's loop."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.emulator import ROOT
+from tests.gpu.stock_megatron.jobs import LOCAL_LAYERS, SMALL, TUNED
+
+STEPS = 16
+FLAGS = (
+    SMALL,
+    TUNED,
+    LOCAL_LAYERS,
+    f"--train-iters {STEPS} --save-interval 100 --eval-interval 100",
+)
+# A rank that the test holds must not count as hung.
+SETTINGS = "--set health.progress_floor_seconds=600"
+
+
+@pytest.fixture
+def has_gpus():
+    return True
+
+
+def script_of_the_manual(nodes=2, spares=1):
+    """The page's first block, for nodes with one GPU each."""
+    script = re.search(r"```bash\n(.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
+    for old, new in {
+        "--nodes=32 --gpus-per-node=8": f"--nodes={nodes}-{nodes + spares} --gpus-per-node=1",
+        "--nnodes 32": f"--nnodes {nodes} {SETTINGS}",
+        "runs/gpt": "run",
+        "pretrain_gpt.py": str(Path(__file__).with_name("pretrain_gated.py")),
+    }.items():
+        assert old in script
+        script = script.replace(old, new)
+    return script
+
+
+def array_script_of_the_manual(program, nodes, settings=SETTINGS):
+    """The page's job array, for nodes with one GPU each."""
+    page = (ROOT / "docs/slurm-reference.md").read_text()
+    blocks = re.findall(r"```bash\n(.*?)```", page, re.S)
+    (script,) = (block for block in blocks if "--array" in block)
+    for old, new in {
+        "%32 --nodes=1 --gpus-per-node=8": f"%{nodes} --nodes=1 --gpus-per-node=1",
+        "--nnodes 32": f"--nnodes {nodes} {settings}",
+        "runs/gpt": "run",
+        "pretrain_gpt.py": str(program),
+    }.items():
+        assert old in script
+        script = script.replace(old, new)
+    return script
+
+
+def chained(script):
+    """Add the manual's lines for a chain to its script."""
+    lines = re.search(r"```bash\n(chain=.*?)```", (ROOT / "docs/slurm.md").read_text(), re.S)[1]
+    head, last_if, rest = script.rpartition("\nif ")
+    return f"{head}\n{lines}{last_if}{rest}"
