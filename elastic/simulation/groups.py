@@ -1,7 +1,7 @@
 """How many NCCL communicators a rank of a Megatron job connects, one after another. Pure.
 
 Megatron creates dozens of process groups, but only those that a step uses are connected.
-tests/gpu/megatron_loop/test_simulated_pauses.py compares these numbers with real jobs.
+tests/megatron/operations/test_simulated_pauses.py compares these numbers with real jobs.
 """
 
 from __future__ import annotations
