@@ -34,7 +34,7 @@ spec:
                   securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001}
                   containers:
                     - name: node
-                      image: everstep:0.7.0-cuda # Use your own image. See docs/kubernetes.md
+                      image: everstep:0.8.0-cuda # Use your own image. See docs/kubernetes.md
                       command:
                         - everstep
                         - agent

@@ -19,8 +19,8 @@ kind: JobSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -61,8 +61,8 @@ spec:
           template:
             metadata:
               labels:
-                helm.sh/chart: everstep-0.7.0
-                app.kubernetes.io/version: "0.7.0"
+                helm.sh/chart: everstep-0.8.0
+                app.kubernetes.io/version: "0.8.0"
                 app.kubernetes.io/managed-by: Helm
                 app.kubernetes.io/name: everstep
                 app.kubernetes.io/instance: run1
@@ -115,7 +115,7 @@ spec:
                             app.kubernetes.io/component: agent
               containers:
                 - name: agent
-                  image: everstep:0.7.0
+                  image: everstep:0.8.0
                   imagePullPolicy: IfNotPresent
                   command: [everstep, agent, /etc/everstep/job.yaml]
                   args:
@@ -194,8 +194,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -212,8 +212,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -246,7 +246,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.7.0
+          image: everstep:0.8.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -310,8 +310,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -331,8 +331,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -352,8 +352,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -409,8 +409,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-failures
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -425,8 +425,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-fleet
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -441,8 +441,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-job
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -457,8 +457,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-snapshots
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -473,8 +473,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -500,8 +500,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -521,8 +521,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -534,8 +534,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -547,8 +547,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -571,7 +571,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.7.0
+      image: everstep:0.8.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}

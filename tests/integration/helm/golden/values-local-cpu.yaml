@@ -21,8 +21,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -42,8 +42,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -62,8 +62,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -94,7 +94,7 @@ spec:
           tolerationSeconds: 30
       containers:
         - name: agent
-          image: everstep:0.7.0
+          image: everstep:0.8.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -169,8 +169,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -187,8 +187,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -221,7 +221,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.7.0
+          image: everstep:0.8.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -279,8 +279,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -300,8 +300,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -321,8 +321,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -341,8 +341,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -362,8 +362,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -381,8 +381,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -403,8 +403,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -423,8 +423,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -512,8 +512,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -552,8 +552,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -579,8 +579,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -599,8 +599,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -612,8 +612,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -625,8 +625,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -649,7 +649,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.7.0
+      image: everstep:0.8.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}

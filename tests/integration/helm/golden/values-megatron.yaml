@@ -23,8 +23,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -44,8 +44,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -64,8 +64,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -185,8 +185,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -203,8 +203,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -303,8 +303,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -324,8 +324,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -345,8 +345,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -365,8 +365,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -386,8 +386,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -405,8 +405,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -427,8 +427,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -447,8 +447,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -536,8 +536,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -574,8 +574,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -601,8 +601,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -625,8 +625,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -640,8 +640,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -653,8 +653,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -666,8 +666,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -725,8 +725,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -738,8 +738,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -752,8 +752,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -768,8 +768,8 @@ metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
   name: run1-upgrade-a0e0ab83
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -798,8 +798,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.7.0
-        helm.sh/chart: everstep-0.7.0
+        app.kubernetes.io/version: 0.8.0
+        helm.sh/chart: everstep-0.8.0
     spec:
       automountServiceAccountToken: true
       containers:

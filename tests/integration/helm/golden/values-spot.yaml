@@ -22,8 +22,8 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -58,8 +58,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -104,7 +104,7 @@ spec:
                   app.kubernetes.io/component: agent
       containers:
         - name: agent
-          image: everstep:0.7.0
+          image: everstep:0.8.0
           imagePullPolicy: IfNotPresent
           command: [everstep, agent, /etc/everstep/job.yaml]
           args:
@@ -176,8 +176,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -194,8 +194,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -228,7 +228,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: everstep:0.7.0
+          image: everstep:0.8.0
           imagePullPolicy: IfNotPresent
           command: [everstep, controller, /etc/everstep/job.yaml]
           args: [--run-dir, /var/lib/everstep/run, --name, $(POD_NAME), --linger]
@@ -292,8 +292,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -313,8 +313,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -334,8 +334,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -354,8 +354,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -375,8 +375,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -394,8 +394,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -416,8 +416,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -436,8 +436,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.7.0
-        app.kubernetes.io/version: "0.7.0"
+        helm.sh/chart: everstep-0.8.0
+        app.kubernetes.io/version: "0.8.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -525,8 +525,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -580,8 +580,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -608,8 +608,8 @@ metadata:
   # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -622,8 +622,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -637,8 +637,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -652,8 +652,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -667,8 +667,8 @@ kind: PersistentVolumeClaim
 metadata:
   name: run1-run
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -687,8 +687,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -700,8 +700,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -713,8 +713,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.7.0
-    app.kubernetes.io/version: "0.7.0"
+    helm.sh/chart: everstep-0.8.0
+    app.kubernetes.io/version: "0.8.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -737,7 +737,7 @@ spec:
   
   containers:
     - name: status
-      image: everstep:0.7.0
+      image: everstep:0.8.0
       command: [everstep, status, /etc/everstep/job.yaml]
       env:
         - {name: HOME, value: /tmp}
