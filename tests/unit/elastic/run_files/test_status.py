@@ -184,11 +184,11 @@ def test_status_before_the_first_journal_entry_says_to_wait(tmp_path: Path, fold
 
 
 def test_the_parent_of_a_run_directory_gets_a_suggestion(tmp_path: Path) -> None:
-    (tmp_path / "run").mkdir()
-    write(tmp_path / "run", LOST, steps(104.0))
+    (tmp_path / "gpt").mkdir()
+    write(tmp_path / "gpt", LOST, steps(104.0))
     found = CliRunner().invoke(app, ["status", str(tmp_path)])
     assert found.exit_code == 2
-    assert f"Did you mean {tmp_path / 'run'}?" in found.output
+    assert f"Did you mean {tmp_path / 'gpt'}?" in found.output
 
 
 def test_a_lost_gpu_is_no_longer_listed_as_slowest() -> None:

@@ -84,6 +84,7 @@ class Job:
         stage = self.controlled(**{"folder": self.save} | load_flags)
         plan, config = stage.plan, self.started_with
         rank = SimpleNamespace(rank=0, plan=plan, snapshots=plan.snapshots, config=config)
+        rank.logs = self.run_dir / "logs"
         move_skipped(rank, plan.resume_step)
         self.saves(stage, *iterations)
         return stage
