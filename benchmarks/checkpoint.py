@@ -62,8 +62,8 @@ LOSSES_SECONDS = 900.0
 LAST_ROUND_SECONDS = 300.0
 """Time limit for the ranks to finish their last round, after which they count as hung."""
 
-MOST_SLOWDOWN = 0.10
-MOST_OVER_COLD = 1.2
+MAX_SLOWDOWN = 0.10
+MAX_OVER_COLD = 1.2
 
 
 def main() -> None:
@@ -158,7 +158,7 @@ def _slowdown(ranks: Sequence[Rounds], cores: int, written: float, least: float)
     saving = [max(rank.saving for rank in of) for of in rounds]
     slower = [busy / free - 1 for busy, free in zip(saving, calm, strict=True)]
     available = cores * median(calm)
-    most = MOST_SLOWDOWN + least / available
+    most = MAX_SLOWDOWN + least / available
     yield str(len(rounds))
     yield f"{median(steps):g}"
     yield spread([seconds / number for seconds, number in zip(calm, steps, strict=True)])
@@ -201,8 +201,8 @@ def _starts_of(job: Job, budget: Budget, scratch: Path) -> Iterator[Row]:
         spread([times.cold for times in restarts]),
         spread([times.again for times in restarts]),
         spread(ratios),
-        f"{MOST_OVER_COLD:g}",
-        verdict(median(ratios), MOST_OVER_COLD),
+        f"{MAX_OVER_COLD:g}",
+        verdict(median(ratios), MAX_OVER_COLD),
         spread(living),
     )
 

@@ -31,7 +31,7 @@ DOCUMENT_TOKENS = 600
 """Mean length of a document."""
 ROUNDS = 5
 SHORT_STEP = 0.25
-MOST_WAIT = 0.01
+MAX_WAIT = 0.01
 """Target for the wait for data, as a fraction of `SHORT_STEP`."""
 
 
@@ -129,7 +129,7 @@ def _waits(prefix: Path, steps: int, folder: Path) -> Table:
     table = Table(title=f"Wait for data in {steps - 1} steps")
     for name in ("median, ms", "longest, ms", f"target for a {SHORT_STEP} s step", ""):
         table.add_column(name, justify="right")
-    most = SHORT_STEP * MOST_WAIT
+    most = SHORT_STEP * MAX_WAIT
     figures = (f"{seconds * 1e3:.3f}" for seconds in (median(waits), max(waits)))
     table.add_row(*figures, f"{most * 1e3:.1f} ms", verdict(median(waits), most))
     return table

@@ -20,7 +20,7 @@ from everstep.elastic.config.numerics import SpikeConfig
 from everstep.trainer.numerics.loss_curve import LossCurve
 
 CASES = "tests/functional_tests/test_cases"
-FEWEST_VALUES = 400
+MIN_VALUES = 400
 
 
 def long_curves(cases: Path) -> Iterator[tuple[str, dict[int, float]]]:
@@ -32,7 +32,7 @@ def long_curves(cases: Path) -> Iterator[tuple[str, dict[int, float]]]:
             first, interval = listed["start_step"], listed["step_interval"]
             values = {first + index * interval: value for index, value in enumerate(values)}
         losses = {int(at): float(it) for at, it in values.items() if math.isfinite(float(it))}
-        if len(losses) >= FEWEST_VALUES:
+        if len(losses) >= MIN_VALUES:
             yield f"{path.parent.name} ({path.stem.removeprefix('golden_values_')})", losses
 
 

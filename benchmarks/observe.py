@@ -40,7 +40,7 @@ from everstep.elastic.run_files.job_stats import JobStats
 from everstep.health.events import DeviceId
 from everstep.trainer.selftest.commands import RunError, progress, scratch_folder
 
-LEAST_SPEED = 0.995
+MIN_SPEED = 0.995
 FAILURES_OF_PAGE = 40
 Entry = dict[str, Any]
 
@@ -74,7 +74,7 @@ def main() -> None:
 def _costs(pairs: int, counted: int, scratch: Path) -> Table:
     """Compare the speed of a job with and without metrics."""
     title = f"Steps while metrics are read every second, {pairs} pairs of {counted}"
-    return cost_table(title, pairs, counted, LEAST_SPEED, scratch, _settings)
+    return cost_table(title, pairs, counted, MIN_SPEED, scratch, _settings)
 
 
 @contextmanager

@@ -162,7 +162,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, nargs="+", default=NODES)
     parser.add_argument("--step-seconds", type=float, default=10.0)
     parser.add_argument("--broken", type=int, nargs="+", default=BROKEN, metavar="W")
-    parser.add_argument("--loopback-nodes", type=int, default=loopback.MOST_NODES, metavar="N")
+    parser.add_argument("--loopback-nodes", type=int, default=loopback.MAX_NODES, metavar="N")
     parser.add_argument("--only", choices=("loopback", "planning"))
     options = parser.parse_args()
     collect_garbage_rarely()

@@ -19,12 +19,12 @@ from benchmarks.lib.linked_nodes import TOKEN, LinkedNodes
 from everstep.elastic.snapshots.channel import Addresses, Channel, Probe
 from everstep.elastic.snapshots.client import copy_rate_of
 
-RANKS, SECONDS, MOST_SHARD_BYTES = 8, 15, 48 << 20
+RANKS, SECONDS, MAX_SHARD_BYTES = 8, 15, 48 << 20
 
 
 def measure(megabits: int) -> str:
     """Describe the snapshot's rate and the round trips on a link of this speed."""
-    size = min(megabits * 125_000 * SECONDS // RANKS, MOST_SHARD_BYTES) or MOST_SHARD_BYTES
+    size = min(megabits * 125_000 * SECONDS // RANKS, MAX_SHARD_BYTES) or MAX_SHARD_BYTES
     with ExitStack() as stack:
         nodes = LinkedNodes(stack, eth0=megabits)
         nodes.start()

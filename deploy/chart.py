@@ -35,7 +35,7 @@ CHOICES: dict[str, list[str | bool]] = {
     "image.pullPolicy": ["Always", "IfNotPresent", "Never"],
     "runDirectory.accessMode": ["ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"],
 }
-LEAST = {"controller.replicas": 1, "agent.maxUnavailable": 0, "agent.pods": 0}
+MIN_VALUES = {"controller.replicas": 1, "agent.maxUnavailable": 0, "agent.pods": 0}
 OPEN = ("resources", "nodeSelector", "labels", "annotations", "serviceAccountAnnotations")
 """The values that hold Kubernetes objects, whose keys the API server validates."""
 CONTAINERS = {"type": "array", "minItems": 1, "items": {"type": "object", "required": ["name"]}}
@@ -102,7 +102,7 @@ def _typed(value: Any, path: str) -> dict[str, Any]:
         case bool():
             return {"type": "boolean"}
         case int():
-            return {"type": "integer", "minimum": LEAST.get(path, 0)}
+            return {"type": "integer", "minimum": MIN_VALUES.get(path, 0)}
         case list():
             return {"type": "array"}
         case _ if path in CHOICES:

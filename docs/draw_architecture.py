@@ -109,7 +109,7 @@ class Panel(NamedTuple):
 WIDTH, MARGIN, GAP = 960, 16, 38
 BOX_WIDTH, BOX_HEIGHT, COLUMN, ROW = 148, 44, 186, 72
 PADDING, TITLE = 18, 40
-MOST_NAMES = 7
+MAX_NAMES = 7
 """The most package names to print next to an arrow between panels."""
 
 
@@ -303,7 +303,7 @@ def _package_arrow(package: str, other: str, imports: Imports) -> Iterator[str]:
 
 def _names(boxes: Iterable[str]) -> str:
     names = sorted({box.rpartition(".")[2] for box in boxes})
-    return ", ".join(names) if len(names) <= MOST_NAMES else f"{len(names)} packages"
+    return ", ".join(names) if len(names) <= MAX_NAMES else f"{len(names)} packages"
 
 
 if __name__ == "__main__":

@@ -44,7 +44,7 @@ GROUP_TITLES = {
 INNERMOST_FIRST = tuple(kind.split()[0] for kind in GROUP_TITLES)
 """The kinds of process group, by the first word of their internal names. A wait in one kind of
 group usually blocks the next kind."""
-MOST_NAMED = 8
+MAX_NAMED = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -376,9 +376,9 @@ def _mismatch(involved: Sequence[StackSnapshot]) -> Hang:
         times = Counter(ways)
         fewest = min(times.values())
         named = [worker for worker, way in zip(involved, ways, strict=True) if times[way] == fewest]
-    others = [worker for worker in involved if worker not in named[:MOST_NAMED]]
+    others = [worker for worker in involved if worker not in named[:MAX_NAMED]]
     return _hang(Cause.MISMATCH, named, others or named[1:])
 
 
 def _hang(cause: Cause, named: Sequence[StackSnapshot], others: Sequence[StackSnapshot]) -> Hang:
-    return Hang(cause, tuple(named[:MOST_NAMED]), tuple(others[:MOST_NAMED]))
+    return Hang(cause, tuple(named[:MAX_NAMED]), tuple(others[:MAX_NAMED]))

@@ -55,7 +55,7 @@ DEVICE_EVENTS = 10
 NODE_EVENTS = 40
 
 LONGEST_TEXT = 200
-MOST_REPEATS = 100
+MAX_REPEATS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class _Device:
     codes: dict[int | str, float] = field(default_factory=dict)
     """The last time that each XID or other code was reported."""
     times: defaultdict[str, deque[float]] = field(
-        default_factory=lambda: defaultdict(lambda: deque(maxlen=MOST_REPEATS))
+        default_factory=lambda: defaultdict(lambda: deque(maxlen=MAX_REPEATS))
     )
     """The times at which each hardware signal occurred within the last day, by its label."""
     exited: tuple[float, str] | None = None

@@ -31,7 +31,7 @@ PATIENCE_SECONDS = 1.0
 """The time for which a slow hardware probe may delay the other probes."""
 RETRY_SECONDS = 30.0
 """The minimum time before a failing or absent hardware probe is read again."""
-MOST_WAIT_SECONDS = 60.0
+MAX_WAIT_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +168,7 @@ class Monitor:
         for file in (self._woken, *(watched.file for watched in self._watched)):
             if file is not None:
                 poll.register(file, select.POLLIN)
-        timeout = min(max(seconds, 0.0), MOST_WAIT_SECONDS)
+        timeout = min(max(seconds, 0.0), MAX_WAIT_SECONDS)
         return {file for file, _ in poll.poll(math.ceil(timeout * 1000))}
 
     def _read(self, watched: _Watched) -> None:

@@ -42,7 +42,7 @@ WINDOW = 16
 LONG = 64
 
 ERRORS = 4.0
-MOST_SPREAD = log(1.5)
+MAX_SPREAD = log(1.5)
 DRIFT = 0.001
 """The amount per step by which a device's baseline moves toward its observed log slowdown."""
 
@@ -109,7 +109,7 @@ class Stragglers:
             level for _, record, level in levels if record.has_peers and not record.believed
         )
         self._spreads.append(healthy[len(healthy) * 2 // 3] if len(healthy) > 3 else 0.0)
-        spread = min(MOST_SPREAD, median(self._spreads))
+        spread = min(MAX_SPREAD, median(self._spreads))
         changed = []
         for device, known, level in levels:
             known.levels.append(level)

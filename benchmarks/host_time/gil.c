@@ -8,8 +8,8 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { MOST_HOLDS = 1 << 16 };
-struct hold { long thread, nanoseconds, emulated; } holds[MOST_HOLDS];
+enum { MAX_HOLDS = 1 << 16 };
+struct hold { long thread, nanoseconds, emulated; } holds[MAX_HOLDS];
 int hold_count;
 
 static pthread_cond_t *dropped, *taken;
@@ -33,7 +33,7 @@ int pthread_cond_signal(pthread_cond_t *condition) {
     read_clock();
     if (!thread) thread = gettid();
     // The GIL's own mutex is still locked.
-    if (hold_count < MOST_HOLDS) holds[hold_count++] = (struct hold){thread, spent[0], spent[1]};
+    if (hold_count < MAX_HOLDS) holds[hold_count++] = (struct hold){thread, spent[0], spent[1]};
     since = spent[0] = spent[1] = 0;
   }
   int result = next(condition);

@@ -67,7 +67,7 @@ SPARE_STEPS = 0.2
 """Extra steps, as a fraction of the timed ones, that keep the faster job busy until both are done.
 """
 
-LEAST_SPARE_STEPS = 10
+MIN_SPARE_STEPS = 10
 START_SECONDS = 120.0
 TURN_SECONDS = 1.0
 POLL_SECONDS = 0.1
@@ -118,7 +118,7 @@ class Done:
 
 def steps_of_job(counted: int) -> int:
     """Return the number of steps that a job needs in order to have `counted` timed steps."""
-    return DROPPED_STEPS + counted + max(LEAST_SPARE_STEPS, ceil(SPARE_STEPS * counted))
+    return DROPPED_STEPS + counted + max(MIN_SPARE_STEPS, ceil(SPARE_STEPS * counted))
 
 
 def run_in_turns(

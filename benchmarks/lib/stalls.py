@@ -28,12 +28,12 @@ LIMIT_SECONDS = 120.0
 """Time limit for one run of a system."""
 
 FIRST, LATER, OVERLAPPED = PAUSES
-MOST_OVER_COPY = {FIRST: 1.3, LATER: 1.3, OVERLAPPED: 1.0}
-MOST_MS = 125.0
+MAX_OVER_COPY = {FIRST: 1.3, LATER: 1.3, OVERLAPPED: 1.0}
+MAX_MS = 125.0
 """Target for the first stall with the small state: half of a 0.25 s step."""
 
-MOST_OVER_OTHERS = {FIRST: 0.25, LATER: 1.0}
-MOST_OVER_STATE = 1.01
+MAX_OVER_OTHERS = {FIRST: 0.25, LATER: 1.0}
+MAX_OVER_STATE = 1.01
 
 
 REPLICAS = 2
@@ -150,17 +150,17 @@ def _targets(job: Job, stalls: Mapping[str, Mapping[str, Stalls]], run: Sequence
         table.add_row(what, spread(values), f"{most:g}", verdict(median(values), most))
 
     ours = stalls[EVERSTEP]
-    for moment, most in MOST_OVER_COPY.items():
+    for moment, most in MAX_OVER_COPY.items():
         add(f"{moment}, relative to a plain copy", ours[moment].over_copy, most)
     if job.size is SMALL:
-        add(f"{FIRST}, ms", ours[FIRST].saves, MOST_MS)
-    for moment, most in MOST_OVER_OTHERS.items():
+        add(f"{FIRST}, ms", ours[FIRST].saves, MAX_MS)
+    for moment, most in MAX_OVER_OTHERS.items():
         others = {way: median(of[moment].saves) for way, of in stalls.items() if way != EVERSTEP}
         if others:
             best = min(others, key=others.__getitem__)
             add(f"{moment}, relative to {best}", [median(ours[moment].saves) / others[best]], most)
     for what in ("written", "read"):
         ratio = sum(getattr(rank, what) for rank in run) / job.state_bytes
-        found = f"{ratio:.4f}", f"{MOST_OVER_STATE:g}", verdict(ratio, MOST_OVER_STATE)
+        found = f"{ratio:.4f}", f"{MAX_OVER_STATE:g}", verdict(ratio, MAX_OVER_STATE)
         table.add_row(f"bytes {what}, relative to the state's size", *found)
     return table

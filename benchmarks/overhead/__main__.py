@@ -28,7 +28,7 @@ from rich.table import Table
 from benchmarks.lib.common import run_main
 from benchmarks.lib.pairs import mean_text
 from benchmarks.overhead.counts import FIGURES, LAYOUTS, count
-from benchmarks.overhead.times import MOST_RATIO, time_pair
+from benchmarks.overhead.times import MAX_RATIO, time_pair
 from everstep.trainer.selftest.commands import progress, scratch_folder
 
 PARTS = ("counts", "times")
@@ -125,10 +125,10 @@ def _print_times(
         cpu_ratios.append(theirs.frugality / ours.frugality)
         figures = (1 / ours.speed, 1 / theirs.speed, ratios[-1], cpu_ratios[-1])
         table.add_row(str(number), *(f"{value:.3f}" for value in figures))
-    is_met = mean(ratios) <= MOST_RATIO
+    is_met = mean(ratios) <= MAX_RATIO
     console.print(table)
     console.print(f"ratio of CPU time: {mean_text(cpu_ratios)}")
-    console.print(f"ratio: {mean_text(ratios)}; target {MOST_RATIO}: {_verdict(is_met)}")
+    console.print(f"ratio: {mean_text(ratios)}; target {MAX_RATIO}: {_verdict(is_met)}")
     return is_met
 
 

@@ -9,7 +9,7 @@ from benchmarks.lib.pairs import Done, done_by, done_by_everstep, run_in_turns, 
 from benchmarks.overhead.commands import with_everstep, with_megatron
 from benchmarks.overhead.jobs import REPLICAS, RESULT_FILE, Job
 
-MOST_RATIO = 1.03
+MAX_RATIO = 1.03
 
 
 def time_pair(

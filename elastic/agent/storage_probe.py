@@ -9,7 +9,7 @@ from typing import Final
 from everstep.elastic.linux.storage_waits import FileWait, waits_below
 from everstep.health.events import DeviceId
 
-MOST_WAKEUPS: Final = 10
+MAX_WAKEUPS: Final = 10
 """How often a thread that hangs may wake between two looks, as Lustre's do once a second."""
 FULL_LOOK: Final = 12
 """The workers that make progress are included in one of so many looks."""
@@ -55,4 +55,4 @@ class StorageProbe:
 
 def _is_same(earlier: FileWait, wait: FileWait) -> bool:
     has_advanced = (earlier.what, earlier.calls) != (wait.what, wait.calls)
-    return not has_advanced and wait.sleeps - earlier.sleeps <= MOST_WAKEUPS
+    return not has_advanced and wait.sleeps - earlier.sleeps <= MAX_WAKEUPS

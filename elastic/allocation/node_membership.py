@@ -19,7 +19,7 @@ from everstep.elastic.store.job_address import JobAddress
 from everstep.health.node_signals import NodeState
 
 SERVERS = 3
-MOST_SKEW_SECONDS = 10.0
+MAX_SKEW_SECONDS = 10.0
 REFUSED = 2
 """The exit code of a job that was refused."""
 NODES_LOST = 5
@@ -173,12 +173,12 @@ def with_read_problems(infos: Sequence[NodeInfo]) -> list[NodeInfo]:
 def with_clock_problems(infos: Sequence[NodeInfo]) -> list[NodeInfo]:
     """Mark the nodes as unfit whose clocks would keep a saved run from resuming."""
     aheads = [info.ahead for info in infos]
-    if not _has_run(infos) or max(aheads) - min(aheads) <= MOST_SKEW_SECONDS:
+    if not _has_run(infos) or max(aheads) - min(aheads) <= MAX_SKEW_SECONDS:
         return list(infos)
     usual = median_low(aheads)
     problem = "Its clock differs from the other nodes'. Synchronize it with NTP."
     return [
-        replace(info, problem=problem) if abs(info.ahead - usual) > MOST_SKEW_SECONDS / 2 else info
+        replace(info, problem=problem) if abs(info.ahead - usual) > MAX_SKEW_SECONDS / 2 else info
         for info in infos
     ]
 
@@ -250,10 +250,10 @@ def _problems(infos: Sequence[NodeInfo], settings_of: SettingsOf = lambda _: Non
     elif 0 < len(alone := [info.name for info in infos if _is_loopback(info)]) < len(infos):
         yield f"Only a loopback address was found on {', '.join(few(alone))}. Set cluster.network."
     behind, ahead = (pick(infos, key=attrgetter("ahead")) for pick in (min, max))
-    if (skew := ahead.ahead - behind.ahead) > MOST_SKEW_SECONDS:
+    if (skew := ahead.ahead - behind.ahead) > MAX_SKEW_SECONDS:
         yield (
             f"The clock of {ahead.name} is {skew:.0f} s ahead of the clock of {behind.name}, but "
-            f"at most {MOST_SKEW_SECONDS:g} s are allowed. Synchronize both with NTP."
+            f"at most {MAX_SKEW_SECONDS:g} s are allowed. Synchronize both with NTP."
         )
 
 

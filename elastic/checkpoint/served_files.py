@@ -25,9 +25,9 @@ from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.server import MessageServer
 
-MOST_BYTES = 8 << 20
+MAX_BYTES = 8 << 20
 """The largest response, which bounds an agent's memory use whatever a client requests."""
-MOST_REQUEST_BYTES = 4096
+MAX_REQUEST_BYTES = 4096
 NODES = "nodes"
 """The placeholder for the checkpoint location in the paths of files that agents serve from their
 nodes' disks."""
@@ -68,7 +68,7 @@ class FileServer(MessageServer[Read]):
     def __init__(self, directory: str, threads: Executor, token: str) -> None:
         self._directory = Path(directory)
         self._threads = threads
-        super().__init__(token, Read, MOST_REQUEST_BYTES, self._serve)
+        super().__init__(token, Read, MAX_REQUEST_BYTES, self._serve)
 
     async def _serve(self, request: Read, _reader: asyncio.StreamReader) -> Answer:
         loop = asyncio.get_running_loop()
@@ -80,7 +80,7 @@ class FileServer(MessageServer[Read]):
         try:
             with (self._directory / request.path).open("rb") as file:
                 file.seek(request.begin)
-                return Content(file.read(min(request.length, MOST_BYTES)))
+                return Content(file.read(min(request.length, MAX_BYTES)))
         except OSError as error:
             problem = error.strerror or type(error).__name__
             return Refused(problem, isinstance(error, FileNotFoundError))
@@ -124,7 +124,7 @@ def served_checkpoint(
 
 
 class _ServedFile(io.RawIOBase):
-    """A remote file. Each read is one request, or several if it exceeds `MOST_BYTES`."""
+    """A remote file. Each read is one request, or several if it exceeds `MAX_BYTES`."""
 
     def __init__(self, address: str, path: str, timeout_seconds: float, token: str) -> None:
         self._name = f"{address}/{path}"
@@ -160,7 +160,7 @@ class _ServedFile(io.RawIOBase):
         """Read `size` bytes, or all by default. Fewer are returned only at the end of the file."""
         parts: list[bytes] = []
         while size:
-            part = self._ask(size if size > 0 else MOST_BYTES)
+            part = self._ask(size if size > 0 else MAX_BYTES)
             if not part:
                 break
             parts.append(part)

@@ -19,7 +19,7 @@ from pydantic import Field, field_validator
 
 from everstep.elastic.config.base import Seconds, Settings, Text
 
-MOST_DEVICES = 1_000_000
+MAX_DEVICES = 1_000_000
 
 
 def _without_default(schema: dict[str, Any]) -> None:
@@ -30,12 +30,12 @@ def _without_default(schema: dict[str, Any]) -> None:
 class ClusterConfig(Settings):
     """The nodes and GPUs that the job runs on."""
 
-    nodes: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    nodes: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Number of nodes that the job starts with. One agent runs on each node."""
     devices_per_node: int = Field(default=8, ge=1, le=1000, json_schema_extra=_without_default)
     """Number of GPUs (or CPU workers) on each node. One worker process runs on each GPU. The
     default is as many as the job and its spares need."""
-    spare_devices: int = Field(default=0, ge=0, le=MOST_DEVICES)
+    spare_devices: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """Number of hot spare GPUs in the whole cluster. The last GPUs are the spares. Their workers
     stay idle until they replace a lost worker, preferably on the same node."""
     tensor_across_nodes: bool | None = None
@@ -136,16 +136,16 @@ class ParallelConfig(Settings):
     cannot be split. Latent attention has no groups to split. You can change this setting at any
     restart, and checkpoints then have format 3. `everstep plan` ignores the extra all-reduce, but a
     running job measures its cost."""
-    replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    replicas: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Data-parallel size: the number of replicas of the model. If cluster.devices_per_node is set,
     the default is as many replicas as fit on the cluster."""
-    min_replicas: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    min_replicas: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Smallest number of replicas that `everstep scale` may ask for. A job that would fall below
     this number saves and waits for GPUs instead. With a distributed optimizer, fewer replicas need
     more memory on each GPU.
 
     On the frozen loop, it limits only `everstep scale`."""
-    max_replicas: int | None = Field(default=None, ge=1, le=MOST_DEVICES)
+    max_replicas: int | None = Field(default=None, ge=1, le=MAX_DEVICES)
     """Largest number of replicas that the running job may grow to, at the same global batch size.
     The additional nodes are optional, and are numbered from cluster.nodes upward. If null, the
     limit is parallel.replicas.
@@ -153,13 +153,13 @@ class ParallelConfig(Settings):
     The job is rejected at the start if a step has too few microbatches for this many replicas.
 
     On the frozen loop, samples count instead of microbatches."""
-    context: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    context: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Context-parallel size: the number of replicas that split each sequence among them. These
     replicas are counted in parallel.replicas.
 
     The value must divide parallel.replicas, and also parallel.expert / parallel.tensor if that is
     above 1. The sequence length need not be divisible by it."""
-    expert: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    expert: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Number of GPUs across which the experts of a pipeline stage are spread. An expert-parallel
     (EP) group consists of whole replicas, so the value must be a multiple of parallel.tensor, and
     parallel.expert / parallel.tensor must divide parallel.replicas. With 1, each replica has all

@@ -19,39 +19,39 @@ from typing import Any, Final
 
 MIB: Final = 1 << 20
 
-MOST_FILE_BYTES: Final = 8 * MIB
+MAX_FILE_BYTES: Final = 8 * MIB
 """The size limit of a job, faults, rules or prompts file, a certificate, or another small file."""
-MOST_HF_CONFIG_BYTES: Final = 2 * MIB
+MAX_HF_CONFIG_BYTES: Final = 2 * MIB
 """The size limit of a config.json. It is lower because a run's config.yaml holds a copy."""
-MOST_INDEX_BYTES: Final = 128 * MIB
+MAX_INDEX_BYTES: Final = 128 * MIB
 """The size limit of a file with an entry for each tensor or token, such as a safetensors index."""
-MOST_HISTORY_BYTES: Final = 64 * MIB
+MAX_HISTORY_BYTES: Final = 64 * MIB
 """The size limit of a file with an entry for each failure: a trace, or the list of bad nodes."""
-MOST_SCRIPT_BYTES: Final = 256 * MIB
+MAX_SCRIPT_BYTES: Final = 256 * MIB
 """The size limit of a training script, which may be an archive that Python can run."""
-MOST_RECORD_BYTES: Final = 256 * MIB
+MAX_RECORD_BYTES: Final = 256 * MIB
 """The size limit of one JSON line, JSON item or CSV row of a data set."""
 
-MOST_NESTING: Final = 100
-MOST_RECORD_NESTING: Final = 500
+MAX_NESTING: Final = 100
+MAX_RECORD_NESTING: Final = 500
 """The nesting limit of a data set's records, which may carry syntax trees next to their text."""
-MOST_YAML_VALUES: Final = 250_000
+MAX_YAML_VALUES: Final = 250_000
 """The limit on the keys, scalars, lists and mappings of a YAML file, with aliases expanded."""
-MOST_JSON_VALUES: Final = 5_000_000
+MAX_JSON_VALUES: Final = 5_000_000
 """The limit on the keys and values of a JSON file, or of one record of a data set."""
 
-MOST_LAYERS: Final = 10_000
-MOST_EXPERTS: Final = 1_000_000
+MAX_LAYERS: Final = 10_000
+MAX_EXPERTS: Final = 1_000_000
 """The limit on the number of layers times the experts per layer."""
-MOST_DIMENSION: Final = 100_000_000
+MAX_DIMENSION: Final = 100_000_000
 """The limit on any size or count in model.megatron."""
-MOST_SAMPLED_TOKENS: Final = 1_000_000
+MAX_SAMPLED_TOKENS: Final = 1_000_000
 
 PIPE_WRITER_SECONDS: Final = 5.0
 """The time to wait for a process to open a named pipe for writing."""
 PIPE_SECONDS: Final = 60.0
 """The time that a pipe or a terminal may take to deliver its content."""
-MOST_PROBLEMS: Final = 50
+MAX_PROBLEMS: Final = 50
 """The maximum number of validation errors that are reported for one file."""
 
 _JSON_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"?')
@@ -61,7 +61,7 @@ class LimitExceeded(ValueError):
     """An input exceeds a limit. The message is one line, with the limit and the remedy."""
 
 
-def read_limited(path: Path, most_bytes: int = MOST_FILE_BYTES) -> bytes:
+def read_limited(path: Path, most_bytes: int = MAX_FILE_BYTES) -> bytes:
     """Read a file or pipe up to a size limit. Raises OSError, or LimitExceeded with its name."""
     with open(path, "rb", buffering=0, opener=_open_at_once) as file:
         is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
@@ -77,7 +77,7 @@ def read_limited(path: Path, most_bytes: int = MOST_FILE_BYTES) -> bytes:
     return bytes(content)
 
 
-def read_json(path: Path, most_bytes: int = MOST_FILE_BYTES) -> Any:
+def read_json(path: Path, most_bytes: int = MAX_FILE_BYTES) -> Any:
     """Read and parse a JSON file. Raises OSError, or ValueError with the file's name."""
     content = read_limited(path, most_bytes)
     try:
@@ -88,9 +88,9 @@ def read_json(path: Path, most_bytes: int = MOST_FILE_BYTES) -> Any:
         raise ValueError(f"{path} is not JSON: {error}") from None
 
 
-def parse_json(text: str, most_nesting: int = MOST_NESTING) -> Any:
+def parse_json(text: str, most_nesting: int = MAX_NESTING) -> Any:
     """Parse a JSON text. Raises the errors of `json.loads`, or LimitExceeded."""
-    if len(text) > MOST_JSON_VALUES and _has_too_many_values(text):
+    if len(text) > MAX_JSON_VALUES and _has_too_many_values(text):
         raise too_many_json_values()
     try:
         value = json.loads(text)
@@ -110,8 +110,8 @@ def parse_json(text: str, most_nesting: int = MOST_NESTING) -> Any:
 
 
 def too_many_json_values() -> LimitExceeded:
-    """Return the error for JSON with over MOST_JSON_VALUES values, worded as part of a sentence."""
-    return LimitExceeded(f"the JSON has more than the limit of {MOST_JSON_VALUES:,} values")
+    """Return the error for JSON with over MAX_JSON_VALUES values, worded as part of a sentence."""
+    return LimitExceeded(f"the JSON has more than the limit of {MAX_JSON_VALUES:,} values")
 
 
 def too_deep_json(most_nesting: int) -> LimitExceeded:
@@ -120,13 +120,13 @@ def too_deep_json(most_nesting: int) -> LimitExceeded:
 
 
 def first_problems(problems: Iterable[str]) -> list[str]:
-    """Return the first MOST_PROBLEMS validation errors, and a note if there are more.
+    """Return the first MAX_PROBLEMS validation errors, and a note if there are more.
 
     The other errors are not computed, because each may involve a search for a similar name.
     """
-    lines = list(islice(problems, MOST_PROBLEMS + 1))
-    if len(lines) > MOST_PROBLEMS:
-        lines[-1] = f"There are more problems than these {MOST_PROBLEMS}."
+    lines = list(islice(problems, MAX_PROBLEMS + 1))
+    if len(lines) > MAX_PROBLEMS:
+        lines[-1] = f"There are more problems than these {MAX_PROBLEMS}."
     return lines
 
 
@@ -140,9 +140,9 @@ def _has_too_many_values(text: str) -> bool:
         # Each key or value but the first follows one of these.
         return sum(map(part.count, ",:[{"))
 
-    if separators(text) <= MOST_JSON_VALUES:
+    if separators(text) <= MAX_JSON_VALUES:
         return False
-    return separators(_JSON_STRING.sub("", text, count=MOST_JSON_VALUES)) > MOST_JSON_VALUES
+    return separators(_JSON_STRING.sub("", text, count=MAX_JSON_VALUES)) > MAX_JSON_VALUES
 
 
 def _open_at_once(path: str, flags: int) -> int:

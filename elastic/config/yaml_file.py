@@ -23,10 +23,10 @@ from typing import Any
 import yaml
 
 from everstep.elastic.config.limits import (
+    MAX_FILE_BYTES,
+    MAX_NESTING,
+    MAX_YAML_VALUES,
     MIB,
-    MOST_FILE_BYTES,
-    MOST_NESTING,
-    MOST_YAML_VALUES,
     LimitExceeded,
     read_limited,
 )
@@ -191,13 +191,13 @@ class _ExpansionCheck:
     def _count(self, event: Any, extent: _Extent) -> None:
         self._total.values += extent.values
         self._total.characters += extent.characters
-        if len(self._open) + extent.levels > MOST_NESTING:
-            limit = f"{MOST_NESTING} levels"
+        if len(self._open) + extent.levels > MAX_NESTING:
+            limit = f"{MAX_NESTING} levels"
             self._refuse(event, f"the YAML is nested deeper than the limit of {limit}. Flatten it.")
-        if self._total.values > MOST_YAML_VALUES:
-            limit = f"{MOST_YAML_VALUES:,} values"
-        elif self._total.characters > MOST_FILE_BYTES:
-            limit = f"{MOST_FILE_BYTES // MIB} MiB"
+        if self._total.values > MAX_YAML_VALUES:
+            limit = f"{MAX_YAML_VALUES:,} values"
+        elif self._total.characters > MAX_FILE_BYTES:
+            limit = f"{MAX_FILE_BYTES // MIB} MiB"
         else:
             return
         self._refuse(

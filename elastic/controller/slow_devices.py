@@ -28,10 +28,10 @@ from everstep.health.stragglers import WINDOW, Stragglers
 
 RANKED = 8
 RANKING_SECONDS = 600.0
-MOST_DEVICES = 16_384
+MAX_DEVICES = 16_384
 """The job size in GPUs from which only some steps are checked for stragglers. A check takes 5
 microseconds for each GPU."""
-MOST_DATA_FRACTION = 0.05
+MAX_DATA_FRACTION = 0.05
 """The longest wait for data, as a fraction of the compute time, with which a rank's step time still
 counts in straggler detection. Such a wait looks like GPU work."""
 
@@ -52,7 +52,7 @@ class SlowDevices:
         self.throttle_reasons: dict[int, tuple[tuple[DeviceId, str], ...]] = {}
         self._planner = planner
         self._seconds = seconds
-        self._every = 1 + planner.shape.workers // MOST_DEVICES
+        self._every = 1 + planner.shape.workers // MAX_DEVICES
         self._found = Stragglers()
         self._since: dict[DeviceId, float] = {}
         self._times: Counter[DeviceId] = Counter()
@@ -87,7 +87,7 @@ class SlowDevices:
                     self._change(device, report.step, now, "is not part of the job any more")
                 )
         seconds = self._steps.setdefault(report.step, {})
-        counts = report.data_seconds <= MOST_DATA_FRACTION * report.compute_seconds
+        counts = report.data_seconds <= MAX_DATA_FRACTION * report.compute_seconds
         seconds[report.member.device] = report.own_seconds if counts else 0.0
         if len(seconds) < len(self._works):
             return entries

@@ -11,7 +11,7 @@ from everstep.elastic.protocol.messages import StorageChecked
 from everstep.elastic.protocol.topology import Member
 from everstep.health.policy import STORAGE_LOOKS, storage_look_seconds
 
-LEAST_SECONDS: Final = 5.0
+MIN_SECONDS: Final = 5.0
 """The shortest time for which a report is believed."""
 FEW: Final = 0.1
 """The largest share of nodes whose own mounts are suspected. Most pipeline stages read no data, so
@@ -31,7 +31,7 @@ class StorageWaits:
 
     def __init__(self, needed: Callable[[], Set[int]], limits: HealthConfig) -> None:
         self._needed = needed
-        self._valid_seconds = max(LEAST_SECONDS, STORAGE_LOOKS * storage_look_seconds(limits))
+        self._valid_seconds = max(MIN_SECONDS, STORAGE_LOOKS * storage_look_seconds(limits))
         self.nodes: dict[int, NodeWait] = {}
         self.moved_at = -math.inf
         """When an agent last said that its ranks make progress all the same."""

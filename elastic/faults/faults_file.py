@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import yaml
 
-from everstep.elastic.config.limits import MOST_PROBLEMS, first_problems
+from everstep.elastic.config.limits import MAX_PROBLEMS, first_problems
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml, shown
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.faults.schema import Fault, FaultsError
@@ -41,7 +41,7 @@ def load_faults(path: Path) -> tuple[Fault, ...]:
             faults.append(fault_of(number, entry))
         except FaultsError as error:
             problems.append(f"fault {number}: {error}")
-            if len(problems) > MOST_PROBLEMS:
+            if len(problems) > MAX_PROBLEMS:
                 break
     if problems:
         raise FaultsError("\n".join([f"{path} cannot be used:", *first_problems(problems)]))

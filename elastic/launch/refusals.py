@@ -28,7 +28,7 @@ ATTEMPTS = 3
 """The starts that a node gets."""
 TRANSIENT_ATTEMPTS = 10
 """The starts after transient errors. With Kubernetes' backoff, ten take about half an hour."""
-MOST_CHARACTERS = 1000
+MAX_CHARACTERS = 1000
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -52,8 +52,8 @@ async def record_refusal(store: Store, job: str, refusal: Refusal) -> None:
     problem = refusal.problem.encode(errors="replace").decode()
     earlier = await store.get(key)
     attempts = 1 + (msgspec.json.decode(earlier, type=Refusal).attempts if earlier else 0)
-    if len(problem) > MOST_CHARACTERS:
-        problem = f"{problem[: MOST_CHARACTERS // 2]} ... {problem[-MOST_CHARACTERS // 2 :]}"
+    if len(problem) > MAX_CHARACTERS:
+        problem = f"{problem[: MAX_CHARACTERS // 2]} ... {problem[-MAX_CHARACTERS // 2 :]}"
     # A job that resumes has been accepted before, so even a missing file is probably an outage.
     may_be_transient = refusal.may_be_transient or bool(await store.get(resumed_key(job)))
     counted = Refusal(refusal.node, refusal.host, problem, may_be_transient, attempts)

@@ -51,7 +51,7 @@ MakeController = Callable[[JobSnapshot, float], Controller]
 """A function that builds a controller from the job's stored state and the current time."""
 OpenRecorder = Callable[[Controller], Recorder]
 
-MOST_CHARACTERS = 8000
+MAX_CHARACTERS = 8000
 """The length to which an error's message and traceback are cut for the store."""
 OPEN_SECONDS = 5.0
 """The time after which a new leader tests its storage, and the time allowed for that test."""
@@ -172,13 +172,13 @@ class Candidate:
             entry = ControllerErrorEntry(
                 controller=self._name,
                 raised_at=self._clock.now(),
-                error=line[:MOST_CHARACTERS],
-                traceback="".join(traceback.format_exception(error))[-MOST_CHARACTERS:],
+                error=line[:MAX_CHARACTERS],
+                traceback="".join(traceback.format_exception(error))[-MAX_CHARACTERS:],
             )
             await self._store.put(error_key(self._job), encode_entry(entry), guard=guard)
             if not await self._record_alone(entry, leadership):
                 _log.error("%s failed, and will try again: %s", self._name, line, exc_info=error)
-        line = one_line(error)[:MOST_CHARACTERS].encode(errors="replace").decode()
+        line = one_line(error)[:MAX_CHARACTERS].encode(errors="replace").decode()
         stop = await self._last_resort.after_error(line, guard)
         if stop is None:
             return None

@@ -31,11 +31,11 @@ OUTAGES = (errno.EDQUOT, errno.EIO, errno.ENOSPC, errno.ENOTCONN, errno.ESHUTDOW
 KEPT_BYTES = 2 << 20
 """How much of the copied output stays in a spool, for those who look for the cause of a failure."""
 STALL_SECONDS = 5.0
-MOST_STALLED_BYTES = 32 << 20
+MAX_STALLED_BYTES = 32 << 20
 """The most output that waits for a log whose present write has taken `STALL_SECONDS`."""
-MOST_BYTES = 256 << 20
+MAX_BYTES = 256 << 20
 """The most output that waits for a log that is only slower than its writers."""
-MOST_ENDED = 32
+MAX_ENDED = 32
 """The most spools without writers that wait for the end of an outage."""
 KNOWN_BYTES = 256
 MESSAGE_BYTES = 1 << 16
@@ -164,7 +164,7 @@ class _Copy:
         is_stalled = since is not None and time.monotonic() - since > STALL_SECONDS
         with self._lock:
             size = os.fstat(self._spool).st_size
-            self._skip_to(size - (MOST_STALLED_BYTES if is_stalled else MOST_BYTES))
+            self._skip_to(size - (MAX_STALLED_BYTES if is_stalled else MAX_BYTES))
             self._free_up_to(min(self._position, size) - KEPT_BYTES)
             if self.has_ended.is_set() or size != self._position:
                 self._has_work.set()
@@ -283,7 +283,7 @@ def main() -> None:
                 with suppress(OSError):
                     parent.send(b"%d" % number)
         ended = [copy for copy in copies.values() if copy.has_ended.is_set()]
-        for copy in ended[:-MOST_ENDED] if listening else ended:
+        for copy in ended[:-MAX_ENDED] if listening else ended:
             copy.gives_up.set()
 
 

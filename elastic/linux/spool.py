@@ -250,7 +250,7 @@ class _Copier:
                 return
             with self._lock:
                 for spool in self._spools.values():
-                    log_copier.free(spool.reader, spool.size - log_copier.MOST_BYTES)
+                    log_copier.free(spool.reader, spool.size - log_copier.MAX_BYTES)
             time.sleep(RESTART_SECONDS)
 
     def _run_copier(self) -> None:

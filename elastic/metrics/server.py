@@ -26,7 +26,7 @@ from prometheus_client.registry import Collector
 
 from everstep.elastic.config.metrics import MetricsConfig
 
-MOST_WAIT_SECONDS = 60.0
+MAX_WAIT_SECONDS = 60.0
 """The longest wait for a final scrape. Prometheus usually scrapes every 15 to 60 s."""
 
 _log = logging.getLogger(__name__)
@@ -159,9 +159,9 @@ class _Readers:
                 times[-1] + 2 * (later - earlier)
                 for times in self._times.values()
                 for earlier, later in pairwise(times)
-                if times[-1] < began and later - earlier <= MOST_WAIT_SECONDS
+                if times[-1] < began and later - earlier <= MAX_WAIT_SECONDS
             ]:
-                left = min(max(due), began + MOST_WAIT_SECONDS) - time.monotonic()
+                left = min(max(due), began + MAX_WAIT_SECONDS) - time.monotonic()
                 if left <= 0 or not self._changed.wait(left):
                     return
 

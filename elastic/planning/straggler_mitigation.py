@@ -23,7 +23,7 @@ from everstep.ntp.layout.geometry import ParallelLayout
 ALIKE = 1.03
 """The ratio up to which the work of two ranks counts as equal. Even at full TP, shards differ by a
 row or column."""
-MOST_TRIALS = 8
+MAX_TRIALS = 8
 
 
 def kinds_of_work(planner: Planner, plan: Plan) -> dict[DeviceId, Hashable]:
@@ -97,7 +97,7 @@ def best_to_exclude(
     stays = planner.sample_time(plan.layout, plan.rows, slowness)
     best: tuple[Sequence[DeviceId], float] = (), 0.0
     # Excluding one GPU gains nothing while another is just as slow.
-    for count in sorted({min(n, len(may)) for n in (*range(1, MOST_TRIALS + 1), len(may))} - {0}):
+    for count in sorted({min(n, len(may)) for n in (*range(1, MAX_TRIALS + 1), len(may))} - {0}):
         others = {
             device: factor for device, factor in slowness.items() if device not in slowest[:count]
         }

@@ -26,7 +26,7 @@ import msgspec
 
 from everstep.elastic.wire.server import MessageServer
 
-MOST_BYTES = 16 << 20
+MAX_BYTES = 16 << 20
 """The maximum size of a request. Gloo writes a few bytes for each pair of ranks."""
 
 
@@ -91,7 +91,7 @@ class RendezvousServer(MessageServer[Request]):
         self._written: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._generations: dict[str, _Generation] = {}
         self._fetching: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        super().__init__(token, Request, MOST_BYTES, self._serve)
+        super().__init__(token, Request, MAX_BYTES, self._serve)
 
     async def _serve(self, request: Request, reader: asyncio.StreamReader) -> Value:
         self._note_use(request.key, reader)

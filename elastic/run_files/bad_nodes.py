@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from everstep.elastic.config.limits import MOST_HISTORY_BYTES, read_limited
+from everstep.elastic.config.limits import MAX_HISTORY_BYTES, read_limited
 from everstep.elastic.config.paths import located
 from everstep.health.events import FaultKind
 
@@ -109,7 +109,7 @@ def append_records(path: Path, records: Iterable[NodeRecord]) -> None:
 def _read(path: Path, warn: Callable[[str], None]) -> Iterator[NodeRecord]:
     if not path.exists() and path.parent.is_dir():
         return
-    content = read_limited(path, MOST_HISTORY_BYTES).decode("utf-8-sig", "replace")
+    content = read_limited(path, MAX_HISTORY_BYTES).decode("utf-8-sig", "replace")
     for number, line in enumerate(io.StringIO(content, newline=None), 1):
         if text := re.sub(r"(^|\s)#.*", "", line).strip():
             try:

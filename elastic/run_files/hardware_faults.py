@@ -12,7 +12,7 @@ from everstep.elastic.protocol.journal.training import AnomalyEntry
 from everstep.health.events import FaultKind, Scope, Severity
 from everstep.health.rules import Rules
 
-LEAST_SLOWNESS = 1.25
+MIN_SLOWNESS = 1.25
 """The slowdown from which a straggler counts. Uneven work may explain less."""
 
 
@@ -23,7 +23,7 @@ def is_hardware_fault(
     if entry.device is None or _has_injected_fault(entry.device, earlier):
         return False
     if isinstance(entry, StragglerEntry):
-        return entry.slowness >= LEAST_SLOWNESS
+        return entry.slowness >= MIN_SLOWNESS
     if entry.fault is not None or entry.severity == Severity.TRANSIENT:
         return False
     if entry.signals:

@@ -27,7 +27,7 @@ from everstep.elastic.run_files.tail import PART_BYTES, Tail
 from everstep.elastic.run_files.time_breakdown import StepLine
 from everstep.elastic.run_files.trained import TrainedFile
 
-MOST_SKEW = 600.0
+MAX_SKEW = 600.0
 """The largest expected difference between two hosts' clocks. Journal entries and steps that are
 further apart are ordered by their times alone."""
 # The fields read from a step line. The degrees are slow to decode, and are never shown.
@@ -162,7 +162,7 @@ class RunReader:
         entry = self._journal.waiting[0]
         line = self._steps.waiting[0]
         ahead = entry.at - self._time_of(line)
-        if abs(ahead) < MOST_SKEW:
+        if abs(ahead) < MAX_SKEW:
             if line.generation > self._generation:
                 return False
             if isinstance(entry, PlanEntry) and entry.generation > line.generation:

@@ -41,7 +41,7 @@ PART_BYTES = 256 << 10
 """The number of bytes read from a log at once. A longer line is split."""
 SAME_SECONDS = 60.0
 """The time window in which equal lines from different ranks are shown only once."""
-MOST_REMEMBERED = 50_000
+MAX_REMEMBERED = 50_000
 LOGS_PER_GPU = 2
 """A GPU has one worker, but the processes of the previous one may still be ending."""
 
@@ -108,7 +108,7 @@ class Repeats:
             key = hash(_NUMBERS.sub("", message))
             if doing == RESTARTS and key in self._of_starts:
                 return None
-            if len(self._of_starts) < MOST_REMEMBERED:
+            if len(self._of_starts) < MAX_REMEMBERED:
                 self._of_starts.add(key)
         return None if self._is_of_another_rank(log, hash(message), now) else line
 
@@ -129,7 +129,7 @@ class Repeats:
         if hash(message) in self._warnings:
             self._after_old_warning.add(log)
             return True
-        if len(self._warnings) < MOST_REMEMBERED:
+        if len(self._warnings) < MAX_REMEMBERED:
             self._warnings.add(hash(message))
         return False
 
@@ -149,7 +149,7 @@ class Repeats:
         recent = self._recent
         while recent:
             oldest = next(iter(recent))
-            if len(recent) < MOST_REMEMBERED and now - recent[oldest][0] < SAME_SECONDS:
+            if len(recent) < MAX_REMEMBERED and now - recent[oldest][0] < SAME_SECONDS:
                 break
             del recent[oldest]
         _, counts = recent.setdefault(key, (now, Counter()))

@@ -1,7 +1,7 @@
 """A buffer for the lines that are waiting to be written to a run's files.
 
 A disk may be full, a directory unwritable or deleted, or a file system slow. Lines then wait here
-in order until they can be written. Beyond `MOST_WAITING_BYTES`, the oldest step lines are dropped
+in order until they can be written. Beyond `MAX_WAITING_BYTES`, the oldest step lines are dropped
 first, and journal lines only when no step lines remain. Dropped lines are counted.
 
 `write` may take long, so the leader calls it in a thread (`elastic.leader.background_writes`). All
@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from everstep.elastic.run_files.lines import LineFile
 
-MOST_WAITING_BYTES = 16 * 1024 * 1024
+MAX_WAITING_BYTES = 16 * 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -65,7 +65,7 @@ class Dropped:
 class LineWriter:
     """A queue that accepts journal and step lines at any time, and writes them when it can."""
 
-    def __init__(self, most_bytes: int = MOST_WAITING_BYTES) -> None:
+    def __init__(self, most_bytes: int = MAX_WAITING_BYTES) -> None:
         self._most_bytes = most_bytes
         self._lock = threading.Lock()
         self._lines: deque[WaitingLine | WaitingCut] = deque()

@@ -17,7 +17,7 @@ from everstep.elastic.simulation.spares import Track, Trials
 
 # A larger job has more failures in each run, so the sweep over sizes gives it fewer seeds.
 ALL_SEEDS_GPUS = 8192
-FEWEST_SEEDS = 4
+MIN_SEEDS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ def answer(
 
     def at_size(variant: Scenario) -> Trials:
         gpus = variant.shape.workers
-        count = max(FEWEST_SEEDS, len(seeds) * ALL_SEEDS_GPUS // gpus)
+        count = max(MIN_SEEDS, len(seeds) * ALL_SEEDS_GPUS // gpus)
         return Trials(variant.for_sweeps(), seeds[:count], f"{gpus:,} GPUs", track, best_spares)
 
     job = Trials(scenario, seeds, "the job", track)

@@ -16,7 +16,7 @@ from everstep.elastic.simulation.costs import FREE, HOST_SECONDS, Costs, costs_a
 from everstep.elastic.simulation.failures import DAY, HOUR, PRESETS, Failure, Poisson, Scope, Trace
 from everstep.elastic.snapshots.pace import Limit, snapshot_interval
 
-MOST_FAILURES = 2_000_000
+MAX_FAILURES = 2_000_000
 """The most failures in one simulated run. More would take several GB of memory."""
 
 # The most GPUs, and failures per seed, for which the real planner is fast enough.
@@ -120,10 +120,10 @@ class Scenario:
                 )
         if (fallback := self.costs.get("fallback", 0)) > 1:
             raise ValueError(f"--cost fallback={fallback:g} is a share, and must be from 0 to 1.")
-        if (expected := source.rate / 1000 * self.nodes * max(self.days, 7)) > MOST_FAILURES:
+        if (expected := source.rate / 1000 * self.nodes * max(self.days, 7)) > MAX_FAILURES:
             raise ValueError(
                 f"{self.gpus:,} GPUs would fail {expected:,.0f} times, but a seed can have at most "
-                f"{MOST_FAILURES:,} failures. Lower --days or --rate, or use fewer GPUs."
+                f"{MAX_FAILURES:,} failures. Lower --days or --rate, or use fewer GPUs."
             )
         trace = source if isinstance(source, Trace) and source.replayed else None
         if trace and (self.nodes > trace.nodes or self.days * DAY > trace.seconds):

@@ -19,7 +19,7 @@ from everstep.elastic.simulation.scenario import SHRINKING, Batch, Policy, Scena
 Track = Callable[[str, Sequence[int]], Iterable[int]]
 """A progress display that takes a label and the seeds to simulate, and yields the seeds."""
 
-MOST_SPARES = 0.25
+MAX_SPARES = 0.25
 """The most spares that a search tries, as a fraction of the job's GPUs (at least 8 nodes)."""
 PRECISION = 0.002
 """The fraction of the job's GPUs to which the best number of spares is determined."""
@@ -46,7 +46,7 @@ class Trials:
         self._track = track
         source = scenario.failures
         host = scenario.host
-        self._most = max(8, ceil(MOST_SPARES * scenario.shape.workers / host))
+        self._most = max(8, ceil(MAX_SPARES * scenario.shape.workers / host))
         if isinstance(source, Trace) and source.replayed:
             extra_gpus = source.nodes * scenario.node - (scenario.gpus - scenario.spares)
             self._most = min(self._most, extra_gpus // host)

@@ -30,7 +30,7 @@ from everstep.elastic.simulation.layouts import (
 from everstep.elastic.simulation.policies import layout_after, why_not
 from everstep.elastic.simulation.scenario import Policy, Scenario
 
-MOST_DAMAGED = 0.03
+MAX_DAMAGED = 0.03
 """The largest fraction of nodes with failures in a randomly drawn check. The mean in the
 InfiniteHBD trace is 2.3%."""
 
@@ -79,7 +79,7 @@ def _random_state(scenario: Scenario, random: Generator) -> frozenset[int]:
     """Return the GPUs lost to some random failures. With live repairs, most take one GPU."""
     lost = set[int]()
     single = 2 / 3 if scenario.trains_during_repairs else 0.0
-    for _ in range(1 + random.integers(max(3, round(MOST_DAMAGED * scenario.nodes)))):
+    for _ in range(1 + random.integers(max(3, round(MAX_DAMAGED * scenario.nodes)))):
         gpu = int(random.integers(scenario.gpus))
         first = gpu - gpu % scenario.node
         node = range(first, min(scenario.gpus, first + scenario.node))

@@ -15,13 +15,13 @@ from everstep.elastic.snapshots.commits import SLOTS
 
 NAME_PREFIX = "snapshot-"
 """The start of the name of each buffer's anonymous file."""
-MOST_WASTE = 0.01
+MAX_WASTE = 0.01
 """The unused share with which a buffer still fits, as the shards of two ranks differ a little."""
 
 
 def fits(capacity: int, size: int) -> bool:
     """Return whether a buffer of `capacity` bytes is the right one for a shard of `size`."""
-    return (1 - MOST_WASTE) * capacity <= max(size, 1) <= capacity
+    return (1 - MAX_WASTE) * capacity <= max(size, 1) <= capacity
 
 
 @dataclass(frozen=True, eq=False)

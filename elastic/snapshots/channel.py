@@ -23,26 +23,26 @@ import msgspec
 
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots.checksums import (
-    MOST_BUFFER_BYTES,
-    MOST_INDEX_BYTES,
+    MAX_BUFFER_BYTES,
+    MAX_INDEX_BYTES,
     Checksums,
     Damaged,
     digest,
 )
-from everstep.elastic.snapshots.commits import MOST_SLOTS
+from everstep.elastic.snapshots.commits import MAX_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 from everstep.elastic.snapshots.send_window import pieces
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import SIGNATURE_BYTES, Signer, check_password, password_of
 
-MOST_MESSAGE_BYTES = 16 << 20
+MAX_MESSAGE_BYTES = 16 << 20
 """The maximum size of a message, which is enough for the checksums of the largest buffer."""
 CONNECT_SECONDS = 10.0
-MOST_SAMPLE_BYTES = 8 << 20
+MAX_SAMPLE_BYTES = 8 << 20
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
-BufferSize = Annotated[int, msgspec.Meta(ge=0, le=MOST_BUFFER_BYTES)]
-IndexSize = Annotated[int, msgspec.Meta(ge=0, le=MOST_INDEX_BYTES)]
+BufferSize = Annotated[int, msgspec.Meta(ge=0, le=MAX_BUFFER_BYTES)]
+IndexSize = Annotated[int, msgspec.Meta(ge=0, le=MAX_INDEX_BYTES)]
 Answer = TypeVar("Answer")
 
 
@@ -59,7 +59,7 @@ class OpenSlot(Message, frozen=True, tag="OpenSlot"):
 
     slot: SlotId
     size: BufferSize
-    offered: Annotated[int, msgspec.Meta(ge=0, le=MOST_SLOTS)] = 0
+    offered: Annotated[int, msgspec.Meta(ge=0, le=MAX_SLOTS)] = 0
     numa_node: int | None = None
     """The NUMA node of the rank's GPU, on which a new buffer is allocated."""
 
@@ -159,7 +159,7 @@ class Verify(Message, frozen=True, tag="Verify"):
 class Probe(Message, frozen=True, tag="Probe"):
     """An agent's test of a network. The response is Addresses, followed by `size` bytes."""
 
-    size: Annotated[int, msgspec.Meta(ge=0, le=MOST_SAMPLE_BYTES)]
+    size: Annotated[int, msgspec.Meta(ge=0, le=MAX_SAMPLE_BYTES)]
 
 
 class FindRoute(Message, frozen=True, tag="FindRoute"):
@@ -347,7 +347,7 @@ class Channel:
 
     def receive(self, kind: Any) -> Any:
         """Receive the next message, which must match the type or union `kind`."""
-        return msgspec.msgpack.decode(self.receive_frame(MOST_MESSAGE_BYTES), type=kind)
+        return msgspec.msgpack.decode(self.receive_frame(MAX_MESSAGE_BYTES), type=kind)
 
     def answer(self, kind: type[Answer]) -> Answer:
         """Receive the response to a request. A Failure is raised as an OSError with its errno."""

@@ -14,8 +14,8 @@ BLOCK_BYTES = 1 << 20
 """The size of a checksummed block. Smaller blocks cost more calls, and larger blocks make a reader
 fetch more than it needs."""
 DIGEST_BYTES = 8
-MOST_BUFFER_BYTES = 1 << 40
-MOST_INDEX_BYTES = 256 << 20
+MAX_BUFFER_BYTES = 1 << 40
+MAX_INDEX_BYTES = 256 << 20
 
 
 class Damaged(OSError):
@@ -31,7 +31,7 @@ class Checksums(msgspec.Struct, frozen=True, array_like=True):
     index: bytes
 
     def __post_init__(self) -> None:
-        if not (0 <= self.size <= MOST_BUFFER_BYTES and 0 <= self.index_size <= MOST_INDEX_BYTES):
+        if not (0 <= self.size <= MAX_BUFFER_BYTES and 0 <= self.index_size <= MAX_INDEX_BYTES):
             raise ValueError(
                 f"the buffer size {self.size:,} or the index size {self.index_size:,} is invalid"
             )

@@ -39,17 +39,17 @@ from everstep.elastic.snapshots.channel import (
 )
 from everstep.elastic.snapshots.checksums import (
     BLOCK_BYTES,
-    MOST_BUFFER_BYTES,
-    MOST_INDEX_BYTES,
+    MAX_BUFFER_BYTES,
+    MAX_INDEX_BYTES,
     Checksums,
     Damaged,
 )
-from everstep.elastic.snapshots.commits import MOST_SLOTS
+from everstep.elastic.snapshots.commits import MAX_SLOTS
 from everstep.elastic.snapshots.held_shards import SlotId
 
 SILENCE_SECONDS = 60
 """The time after which a reader gives up on a silent node and tries the snapshot's other copy."""
-MOST_CONNECTIONS = 8
+MAX_CONNECTIONS = 8
 """The maximum number of connections that a reader keeps open. Each connection costs an agent a
 thread, and all ranks may read from the same agent."""
 ABORTED = "the rank has left its plan"
@@ -97,9 +97,9 @@ class SnapshotWriter:
         The same object is returned as long as the size does not change. It may have a few more
         bytes than that.
         """
-        if not 0 <= size <= MOST_BUFFER_BYTES:
+        if not 0 <= size <= MAX_BUFFER_BYTES:
             raise ValueError(
-                f"This rank's snapshot has {size:,} bytes, but the limit is {MOST_BUFFER_BYTES:,}."
+                f"This rank's snapshot has {size:,} bytes, but the limit is {MAX_BUFFER_BYTES:,}."
             )
         slot_id = self._slot(slot)
         with self._opening.use() as agent:
@@ -120,10 +120,10 @@ class SnapshotWriter:
         Returns once the agent and its backup (buddy) node, if any, both have the buffer and the
         `index`.
         """
-        if len(index) > MOST_INDEX_BYTES:
+        if len(index) > MAX_INDEX_BYTES:
             raise ValueError(
                 f"The snapshot's index has {len(index):,} bytes, but the limit is "
-                f"{MOST_INDEX_BYTES:,}."
+                f"{MAX_INDEX_BYTES:,}."
             )
         request = FinalizeSlot(self._slot(slot), step, self._world_size, len(index), self._buddy)
         with self._finalizing.use() as agent:
@@ -157,10 +157,8 @@ class SnapshotWriter:
             self._buffers.release()
 
     def _slot(self, number: int) -> SlotId:
-        if not 0 <= number < MOST_SLOTS:
-            raise ValueError(
-                f"The snapshot slot must be 0 to {MOST_SLOTS - 1}, but it is {number}."
-            )
+        if not 0 <= number < MAX_SLOTS:
+            raise ValueError(f"The snapshot slot must be 0 to {MAX_SLOTS - 1}, but it is {number}.")
         return SlotId(self._generation, self._rank, number)
 
 
@@ -352,7 +350,7 @@ class SnapshotReader:
             channel.close()
             raise
         self._channels[node] = channel
-        if len(self._channels) > MOST_CONNECTIONS:
+        if len(self._channels) > MAX_CONNECTIONS:
             self._channels.pop(next(iter(self._channels))).close()
 
 

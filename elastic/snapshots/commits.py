@@ -21,10 +21,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 SLOTS = 3
-FEWEST_SLOTS = 2
+MIN_SLOTS = 2
 """With a single buffer, a new snapshot would overwrite the only safe one."""
 OLDER_SLOTS = 2
-MOST_SLOTS = SLOTS + OLDER_SLOTS
+MAX_SLOTS = SLOTS + OLDER_SLOTS
 
 
 class Commits:
@@ -102,6 +102,6 @@ class Commits:
         """Reserve and return a free buffer (slot) for the snapshot of `step`, or else None."""
         if len(self._slots) >= self.usable_slots:
             return None
-        free = set(range(MOST_SLOTS)).difference(self._slots.values(), self._older.values())
+        free = set(range(MAX_SLOTS)).difference(self._slots.values(), self._older.values())
         self._slots[step] = min(free)
         return self._slots[step]

@@ -21,7 +21,7 @@ from typing import BinaryIO
 import msgspec
 
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
-from everstep.elastic.snapshots.channel import MOST_MESSAGE_BYTES
+from everstep.elastic.snapshots.channel import MAX_MESSAGE_BYTES
 from everstep.elastic.snapshots.checksums import Checksums, Damaged, blocks_of
 from everstep.elastic.wire.server import HEADER, frame
 
@@ -126,7 +126,7 @@ def read_header(file: BinaryIO) -> Checksums:
         raise Damaged("it does not begin with the snapshot header of this version of everstep")
     (size,) = HEADER.unpack_from(start, len(MAGIC))
     try:
-        checksums = msgspec.msgpack.decode(file.read(min(size, MOST_MESSAGE_BYTES)), type=Checksums)
+        checksums = msgspec.msgpack.decode(file.read(min(size, MAX_MESSAGE_BYTES)), type=Checksums)
     except msgspec.DecodeError as error:
         raise Damaged(f"its header cannot be read: {error}") from error
     expected = file.tell() + checksums.index_size + checksums.size

@@ -25,7 +25,7 @@ Content = TypeVar("Content")
 
 
 class SlotId(NamedTuple):
-    """The ID of a snapshot buffer. Each rank has up to `commits.MOST_SLOTS` of them per plan."""
+    """The ID of a snapshot buffer. Each rank has up to `commits.MAX_SLOTS` of them per plan."""
 
     generation: int
     rank: int

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from everstep.elastic.snapshots.commits import FEWEST_SLOTS, SLOTS
+from everstep.elastic.snapshots.commits import MIN_SLOTS, SLOTS
 
 RESERVE_BYTES = 512 << 20
 """The host memory that snapshots leave free for the job's processes."""
@@ -47,7 +47,7 @@ def slots_for(slot_bytes: int, free: int, held: int = 0) -> Slots:
     The snapshots of earlier plans take `held` bytes, which become free only with the first commit.
     """
     at_first, later = (min(SLOTS, it // max(1, slot_bytes)) for it in (free, free + held))
-    if at_first < 1 or later < FEWEST_SLOTS:
+    if at_first < 1 or later < MIN_SLOTS:
         return Slots(0, 0)
     return Slots(at_first, later)
 
@@ -67,7 +67,7 @@ def describe_lack(
     spare = _size(max(0, least.bytes - RESERVE_BYTES))
     return (
         f"node {node} needs {_size(slot_bytes)} of host memory for each of {SLOTS} snapshots (at "
-        f"least {FEWEST_SLOTS}){save}, but has only {spare} to spare{earlier} ({least.source}); "
+        f"least {MIN_SLOTS}){save}, but has only {spare} to spare{earlier} ({least.source}); "
         f"{least.remedy[0].lower()}{least.remedy[1:]}, or use more nodes"
     )
 
@@ -82,13 +82,13 @@ def problem(
     memory.
     """
     copies = 2 if has_buddy else 1
-    lack = shortage(bytes_per_rank * ranks_here * FEWEST_SLOTS * copies, root)
+    lack = shortage(bytes_per_rank * ranks_here * MIN_SLOTS * copies, root)
     if lack is None:
         return None
     buddy = " x 2 for the copies from another node" if has_buddy else ""
     return (
         f"Snapshots take {_size(bytes_per_rank)} per rank x {ranks_here} ranks on this node x "
-        f"{FEWEST_SLOTS} snapshots per rank{buddy}. {lack}"
+        f"{MIN_SLOTS} snapshots per rank{buddy}. {lack}"
     )
 
 

@@ -24,7 +24,7 @@ WINDOW_STEPS = 20
 """The fewest steps over which the interval and the cost are averaged."""
 LONGEST_INTERVAL = 100
 """Each rank keeps the reports of its uncommitted steps, and sends them all with the commit."""
-LEAST_CHANGE = 0.75
+MIN_CHANGE = 0.75
 """The interval changes only by this factor or more, so that it does not follow noise."""
 COMMIT_STEPS = 2
 """The steps from a snapshot to its commit, if it is copied within a step."""
@@ -216,7 +216,7 @@ class Pace:
         )
         longest = _longest_allowed(cost, step_seconds, self._commit_steps)
         must_change = present > longest if self._limit == "auto" else needed > present
-        if must_change or min(needed, present) <= LEAST_CHANGE * max(needed, present):
+        if must_change or min(needed, present) <= MIN_CHANGE * max(needed, present):
             self._for_cost = needed
         usual = _longest_within(SECONDS_AT_RISK, step_seconds, self._commit_steps)
         risks_more = self._limit == "auto" and self._for_cost > usual

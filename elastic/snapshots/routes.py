@@ -15,16 +15,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 from everstep.elastic.linux.addresses import interface_of, own_address
-from everstep.elastic.snapshots.channel import MOST_SAMPLE_BYTES, Addresses, Channel, Probe
+from everstep.elastic.snapshots.channel import MAX_SAMPLE_BYTES, Addresses, Channel, Probe
 
 PROBE_SECONDS = 2
 """The time after which a silent address counts as unreachable. It allows for one lost SYN."""
-LEAST_SAMPLE_BYTES = 64 << 10
+MIN_SAMPLE_BYTES = 64 << 10
 """More than the largest packet, so that a path with a wrong MTU counts as unreachable."""
 MEASURING_SECONDS = 0.15
 STREAMS = 4
 """The connections of a measurement. A single one would measure a CPU core on a fast network."""
-MOST_MEASURED = 3
+MAX_MEASURED = 3
 """The number of further networks that are measured. A node may have an equal one for each GPU."""
 MAIN_WEIGHT = 0.8
 """The factor on the main network's rate, by which snapshots avoid the leases in a near tie."""
@@ -90,7 +90,7 @@ class Routes:
         if self._is_named:
             return reached[0]
         with self._measuring:
-            rates = {address: self._rate(address) for address in reached[:MOST_MEASURED]}
+            rates = {address: self._rate(address) for address in reached[:MAX_MEASURED]}
             rates = {server: MAIN_WEIGHT * self._rate(server)} | rates
             self._fastest = max(self._rates, key=self._rates.__getitem__, default="")
         return max(rates, key=rates.__getitem__)
@@ -108,7 +108,7 @@ class Routes:
 
     def _reaches(self, address: str, server: str) -> bool:
         with suppress(OSError), closing(self._connect(address)) as channel:
-            return _probe(channel, memoryview(bytearray(LEAST_SAMPLE_BYTES))).main == server
+            return _probe(channel, memoryview(bytearray(MIN_SAMPLE_BYTES))).main == server
         return False
 
     def _rate(self, address: str) -> float:
@@ -122,12 +122,12 @@ class Routes:
         return self._rates.get(source, 0.0)
 
     def _download(self, address: str) -> int:
-        buffer = memoryview(bytearray(MOST_SAMPLE_BYTES))
+        buffer = memoryview(bytearray(MAX_SAMPLE_BYTES))
         received = 0
         with closing(self._connect(address)) as channel:
             deadline = time.monotonic() + MEASURING_SECONDS
             while not received or time.monotonic() < deadline:
-                sample = buffer[: max(LEAST_SAMPLE_BYTES, received // 2)]
+                sample = buffer[: max(MIN_SAMPLE_BYTES, received // 2)]
                 _probe(channel, sample)
                 received += len(sample)
         return received

@@ -21,8 +21,8 @@ QUEUE_SECONDS = 0.2
 """Far less than a lease, but enough to keep a link busy while a loaded host delays the sender."""
 AVERAGE_SECONDS = 2.0
 """The period of that average. In a short one, a burst would look like an otherwise idle link."""
-LEAST_BYTES = 16 << 10
-MOST_PIECE_BYTES = 64 << 20
+MIN_BYTES = 16 << 10
+MAX_PIECE_BYTES = 64 << 20
 _TCP_INFO = struct.Struct("16xI128xI")
 """The fields tcpi_snd_mss and tcpi_min_rtt of Linux's struct tcp_info."""
 
@@ -32,7 +32,7 @@ def pieces(connection: socket.socket, size: int, silence_seconds: int) -> Iterat
 
     Raises TimeoutError if that takes more than `silence_seconds`, unless that is 0.
     """
-    if size <= LEAST_BYTES or (limits := _limits(connection)) is None:
+    if size <= MIN_BYTES or (limits := _limits(connection)) is None:
         yield 0, size
         return
     least, horizon = limits
@@ -51,7 +51,7 @@ def pieces(connection: socket.socket, size: int, silence_seconds: int) -> Iterat
         window = least + int((sent - under_way - earlier) * horizon / max(horizon, now - since))
         if under_way <= window * 3 // 4:
             start = sent
-            sent = min(size, sent + min(window - under_way, MOST_PIECE_BYTES))
+            sent = min(size, sent + min(window - under_way, MAX_PIECE_BYTES))
             yield start, sent
             sent_at = time.monotonic()
         elif 0 < silence_seconds < now - sent_at:
@@ -73,7 +73,7 @@ def _limits(connection: socket.socket) -> tuple[int, float] | None:
     if connection.getsockname()[0] == connection.getpeername()[0]:
         return None
     # A peer delays the acknowledgment of fewer than two segments.
-    return max(LEAST_BYTES, 3 * segment), QUEUE_SECONDS + 2e-6 * round_trip_microseconds
+    return max(MIN_BYTES, 3 * segment), QUEUE_SECONDS + 2e-6 * round_trip_microseconds
 
 
 def _unacknowledged(connection: socket.socket) -> int:

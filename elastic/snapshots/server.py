@@ -42,7 +42,7 @@ from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
 from everstep.elastic.snapshots import files, host_memory
 from everstep.elastic.snapshots.buffers import NAME_PREFIX, fits
 from everstep.elastic.snapshots.channel import (
-    MOST_SAMPLE_BYTES,
+    MAX_SAMPLE_BYTES,
     Addresses,
     Channel,
     CopySlot,
@@ -72,7 +72,7 @@ from everstep.elastic.snapshots.checksums import (
     checksums_of,
     digest,
 )
-from everstep.elastic.snapshots.commits import MOST_SLOTS
+from everstep.elastic.snapshots.commits import MAX_SLOTS
 from everstep.elastic.snapshots.copy_rate import FirstCopies
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.snapshots.routes import Routes
@@ -87,7 +87,7 @@ ALLOCATION_BYTES = 64 << 20
 """The size of one allocation. Free memory is checked before each one, because all ranks allocate at
 the same time."""
 ACCEPT_PAUSE_SECONDS = 0.1
-_SAMPLE = memoryview(bytes(MOST_SAMPLE_BYTES))
+_SAMPLE = memoryview(bytes(MAX_SAMPLE_BYTES))
 
 _log = logging.getLogger(__name__)
 
@@ -491,7 +491,7 @@ class SnapshotServer:
     @contextmanager
     def _using(self, client: _Client, slot: SlotId) -> Iterator[None]:
         """Lock one snapshot buffer for exclusive use, without blocking other buffers."""
-        if not 0 <= slot.number < MOST_SLOTS or slot.rank < 0:
+        if not 0 <= slot.number < MAX_SLOTS or slot.rank < 0:
             raise ValueError(f"there is no slot {slot.number} of rank {slot.rank}")
         with self._lock:
             self._shards.admit(slot.generation)

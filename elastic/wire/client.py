@@ -9,7 +9,7 @@ import msgspec
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import password_of
 
-MOST_ANSWER_BYTES = 32 << 20
+MAX_ANSWER_BYTES = 32 << 20
 """The maximum size of an agent's response. A larger size means that another program has taken over
 the port."""
 
@@ -37,7 +37,7 @@ class MessageConnection:
         try:
             self._socket.sendall(frame(msgspec.msgpack.encode(request)))
             (size,) = HEADER.unpack(self._receive(HEADER.size))
-            if size > MOST_ANSWER_BYTES:
+            if size > MAX_ANSWER_BYTES:
                 raise ConnectionError(
                     f"the peer is not an everstep agent: it announced a response of {size:,} bytes"
                 )

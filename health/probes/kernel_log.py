@@ -24,9 +24,9 @@ from everstep.health.signals import HardwareSignal
 
 SECONDS = 1.0
 """The polling interval for a log file that does not signal new data."""
-MOST_BYTES = 1 << 20
+MAX_BYTES = 1 << 20
 """The most bytes to read from the log at a time, because the other probes wait meanwhile."""
-MOST_LINES = 10_000
+MAX_LINES = 10_000
 _RECORD = re.compile(r"^\d+,\d+,\d+,[^;]*;")
 """The numbers before the text of a record of /dev/kmsg."""
 JOURNAL = ("journalctl", "--dmesg", "--no-pager", "--output=cat", "--quiet")
@@ -47,7 +47,7 @@ class KernelLog:
         self._rest = b""
         self._is_old = True
         # The driver's lines from before monitoring, and the GPUs known when they were last parsed.
-        self._past: deque[str] = deque(maxlen=MOST_LINES)
+        self._past: deque[str] = deque(maxlen=MAX_LINES)
         self._known: dict[DeviceId, str] = {}
 
     def fileno(self) -> int | None:
@@ -115,7 +115,7 @@ class KernelLog:
     def _new_lines(self) -> Iterator[str]:
         assert self._file is not None
         size = 0
-        while size < MOST_BYTES:
+        while size < MAX_BYTES:
             try:
                 data = os.read(self._file, 1 << 16)
             except BlockingIOError:

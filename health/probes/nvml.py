@@ -59,7 +59,7 @@ LINK_ERRORS = (
 )
 SLOW_EVERY = 6
 """A GPU's slowly changing values are read only once in this many polls."""
-MOST_LINKS = 36
+MAX_LINKS = 36
 LINK_DOWN = 0
 """NVML's code for an NVLink that is down (NVML_NVLINK_STATE_INACTIVE)."""
 RESET = 1
@@ -247,7 +247,7 @@ class NvmlReadings:
     def _read_device(self, device: DeviceId, handle: Any) -> Iterator[HardwareSignal]:
         api = self._session.api
         session = self._session
-        links = self._links_up.get(device, range(MOST_LINKS))
+        links = self._links_up.get(device, range(MAX_LINKS))
         wanted: list[tuple[str, int]] = [(name, 0) for name, _ in FIELDS.values()]
         wanted += [(name, 0) for name in ("NVML_FI_DEV_GET_GPU_RECOVERY_ACTION", *THERMAL)]
         reads_all = self._times[device] % SLOW_EVERY == 0

@@ -10,7 +10,7 @@ import subprocess
 import sys
 
 from everstep.trainer.emulator.build import CannotEmulate, built_library
-from everstep.trainer.emulator.environment import MOST_GPUS, EmulatorReported
+from everstep.trainer.emulator.environment import MAX_GPUS, EmulatorReported
 from tests.emulator.environment import emulated_gpus
 
 EXAMPLE = "example: %(prog)s --gpus 2 -- torchrun --nproc-per-node 2 train.py"
@@ -24,7 +24,7 @@ def main(package=__package__, description=__doc__, prepare=built_library):
         epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--gpus", type=int, required=True, metavar="N", help=f"1 to {MOST_GPUS}")
+    parser.add_argument("--gpus", type=int, required=True, metavar="N", help=f"1 to {MAX_GPUS}")
     parser.add_argument(
         "--transformer-engine",
         action="store_true",
@@ -32,8 +32,8 @@ def main(package=__package__, description=__doc__, prepare=built_library):
     )
     parser.add_argument("command", nargs="+", metavar="COMMAND", help="a program and its arguments")
     options = parser.parse_args()
-    if not 1 <= options.gpus <= MOST_GPUS:
-        parser.error(f"--gpus is {options.gpus}, and must be between 1 and {MOST_GPUS}")
+    if not 1 <= options.gpus <= MAX_GPUS:
+        parser.error(f"--gpus is {options.gpus}, and must be between 1 and {MAX_GPUS}")
     try:
         prepare()
         with emulated_gpus(options.gpus, transformer_engine=options.transformer_engine):

@@ -10,7 +10,7 @@ import typer
 from everstep.trainer.cli.options import ExistingRun, refusing
 from everstep.trainer.launch.exit_codes import ExitCode
 
-MOST_STEPS = 50
+MAX_STEPS = 50
 """The most steps of one profiler trace, which grows in memory by up to hundreds of megabytes per
 step."""
 
@@ -18,7 +18,7 @@ step."""
 def profile(
     run_dir: ExistingRun,
     steps: Annotated[
-        int, typer.Option(min=1, max=MOST_STEPS, help="The number of iterations to record.")
+        int, typer.Option(min=1, max=MAX_STEPS, help="The number of iterations to record.")
     ] = 3,
     rank: Annotated[
         list[str] | None,

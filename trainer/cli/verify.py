@@ -26,7 +26,7 @@ from everstep.trainer.cli.options import (
 )
 from everstep.trainer.cli.torchrun_options import GIVEN, TorchrunOptions
 from everstep.trainer.launch.exit_codes import ExitCode
-from everstep.trainer.verify.orders import FEWEST_STEPS, Schedule
+from everstep.trainer.verify.orders import MIN_STEPS, Schedule
 from everstep.trainer.views.console import console
 
 if TYPE_CHECKING:
@@ -55,11 +55,11 @@ def verify(
     steps: Annotated[
         int,
         typer.Option(
-            min=FEWEST_STEPS,
+            min=MIN_STEPS,
             help="The number of steps of each job. The failures come in the last five, so more "
             "steps give better step times.",
         ),
-    ] = FEWEST_STEPS,
+    ] = MIN_STEPS,
     slurm: Slurm = False,
     as_json: AsJson = False,
 ) -> None:

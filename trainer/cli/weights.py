@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from everstep.elastic.config.limits import MOST_SAMPLED_TOKENS, read_limited
+from everstep.elastic.config.limits import MAX_SAMPLED_TOKENS, read_limited
 from everstep.trainer.cli.options import refuse
 
 Format = StrEnum("Format", ["hf", "torch_dist", "peft"])
@@ -128,8 +128,8 @@ def sample(
     step: Step = None,
 ) -> None:
     """Generate text from a checkpoint on the CPU, to check what the model has learned."""
-    if tokens > MOST_SAMPLED_TOKENS:
-        refuse(f"--tokens {tokens}: The limit is {MOST_SAMPLED_TOKENS:,}. Give a smaller number.")
+    if tokens > MAX_SAMPLED_TOKENS:
+        refuse(f"--tokens {tokens}: The limit is {MAX_SAMPLED_TOKENS:,}. Give a smaller number.")
     # megatron-core would put its rotary embedding on any GPU that it sees.
     os.environ["CUDA_VISIBLE_DEVICES"] = ""
     try:

@@ -7,8 +7,8 @@ and the remedy.
 import re
 from collections.abc import Iterator
 
-from everstep.elastic.config.cluster import MOST_DEVICES, ParallelConfig, check_cluster
-from everstep.elastic.config.limits import MOST_DIMENSION, MOST_EXPERTS, MOST_LAYERS
+from everstep.elastic.config.cluster import MAX_DEVICES, ParallelConfig, check_cluster
+from everstep.elastic.config.limits import MAX_DIMENSION, MAX_EXPERTS, MAX_LAYERS
 from everstep.elastic.config.yaml_file import shown
 from everstep.trainer.config.megatron_checks import megatron_problems, settings_of_other_loop
 from everstep.trainer.config.model import ALLOWED_WITH_PROVIDER, BYTE_VALUES, SIZES, ModelConfig
@@ -58,13 +58,13 @@ def beyond_limits(model: ModelConfig) -> Iterator[str]:
     """Yield an error for each size or count so large that building the model would never end."""
     for name, value in model.megatron.items():
         if name.endswith("layer_pattern") and isinstance(value, str):
-            if len(value) > MOST_LAYERS:
+            if len(value) > MAX_LAYERS:
                 yield (
                     f"model.megatron.{name}: {len(value):,} layers are more than the limit of "
-                    f"{MOST_LAYERS:,}. Shorten the pattern."
+                    f"{MAX_LAYERS:,}. Shorten the pattern."
                 )
         elif isinstance(value, int | float) and ("layers" in name or DIMENSION.fullmatch(name)):
-            most = MOST_LAYERS if "layers" in name else MOST_DIMENSION
+            most = MAX_LAYERS if "layers" in name else MAX_DIMENSION
             if value > most:
                 yield (
                     f"model.megatron.{name}: The value is {shown(value)}, but the limit is "
@@ -72,19 +72,19 @@ def beyond_limits(model: ModelConfig) -> Iterator[str]:
                 )
     layers = model.num_layers or 0
     experts = model.num_moe_experts or 0
-    if layers * experts > MOST_EXPERTS:
+    if layers * experts > MAX_EXPERTS:
         yield (
             f"model.num_moe_experts: {experts:,} experts in each of {layers:,} layers are more "
-            f"than the limit of {MOST_EXPERTS:,} experts in a model. Use fewer experts or layers."
+            f"than the limit of {MAX_EXPERTS:,} experts in a model. Use fewer experts or layers."
         )
 
 
 def _cluster_problems(config: RunConfig) -> Iterator[str]:
-    if config.cluster.devices > MOST_DEVICES:
+    if config.cluster.devices > MAX_DEVICES:
         yield (
             f"cluster.devices_per_node: {config.cluster.devices_per_node:,} on each of "
             f"cluster.nodes ({config.cluster.nodes:,}) are {config.cluster.devices:,} devices, but "
-            f"a job may have at most {MOST_DEVICES:,}."
+            f"a job may have at most {MAX_DEVICES:,}."
         )
         return
     try:

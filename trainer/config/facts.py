@@ -10,7 +10,7 @@ from typing import Any
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
 from everstep.trainer.config.megatron import is_same_folder
-from everstep.trainer.config.run import MOST_STEPS, RunConfig
+from everstep.trainer.config.run import MAX_STEPS, RunConfig
 from everstep.trainer.config.scopes import FROM_FLAGS, Kind, scope_of
 
 Sections = dict[str, dict[str, Any]]
@@ -35,7 +35,7 @@ def facts_without_hooks(
         "megatron": megatron,
         # The planner needs some batch.
         "train": {
-            "steps": MOST_STEPS,
+            "steps": MAX_STEPS,
             "global_batch_size": ranks,
             "micro_batch_size": 1,
             "seq_length": 1,

@@ -20,8 +20,8 @@ from pydantic_core import ErrorDetails
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.config.cluster import ClusterConfig, ParallelConfig
 from everstep.elastic.config.limits import (
-    MOST_HF_CONFIG_BYTES,
-    MOST_NESTING,
+    MAX_HF_CONFIG_BYTES,
+    MAX_NESTING,
     LimitExceeded,
     first_problems,
     parse_json,
@@ -170,7 +170,7 @@ def _with_hf(tree: dict[str, Any]) -> dict[str, Any]:
                 raise ModelRefused(
                     "The model has no config.json. Give that file, or its directory."
                 )
-            text = json.dumps(read_json(file, MOST_HF_CONFIG_BYTES))
+            text = json.dumps(read_json(file, MAX_HF_CONFIG_BYTES))
         named = parse_json(text)
         fields = bridged_settings(named, own) or settings_of(named, layers, length)
     except (ModelRefused, LimitExceeded) as error:
@@ -226,9 +226,9 @@ def _apply(tree: dict[str, Any], override: str) -> None:
     keys = name_in(override).split(".")
     if not equals or not all(keys):
         raise ConfigError(f"--set {override}: Write it as section.name=value.")
-    if len(keys) > MOST_NESTING:
+    if len(keys) > MAX_NESTING:
         raise ConfigError(
-            f"--set {shown(name)}: The name has more than the limit of {MOST_NESTING} parts."
+            f"--set {shown(name)}: The name has more than the limit of {MAX_NESTING} parts."
         )
     for depth in range(len(keys)):
         _refuse_secret(keys[: depth + 1])

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from typing import Any, Final
 
-from everstep.elastic.config.limits import MOST_LAYERS
+from everstep.elastic.config.limits import MAX_LAYERS
 from everstep.elastic.config.yaml_file import shown
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.families.family import (
@@ -160,10 +160,10 @@ def _unknown(kind: str, architectures: Any) -> str:
 def _layers(of_job: int | None, of_config: Any) -> int:
     """Return the number of layers, checked early because families build lists of that length."""
     name, layers = ("model.num_layers", of_job) if of_job else ("num_hidden_layers", of_config)
-    if not isinstance(layers, int | float) or not 1 <= layers <= MOST_LAYERS or layers % 1:
+    if not isinstance(layers, int | float) or not 1 <= layers <= MAX_LAYERS or layers % 1:
         raise ModelRefused(
             f"{name} is {shown(layers)}, but it must be a whole number from 1 to the limit of "
-            f"{MOST_LAYERS:,}."
+            f"{MAX_LAYERS:,}."
         )
     return int(layers)
 

@@ -10,7 +10,7 @@ from pydantic import Field, model_validator
 from everstep.elastic.checkpoint.megatron_tracker import latest_iteration
 from everstep.elastic.checkpoint.skipped import NON_PERSISTENT
 from everstep.elastic.config.base import Settings, Text
-from everstep.elastic.config.cluster import MOST_DEVICES
+from everstep.elastic.config.cluster import MAX_DEVICES
 from everstep.elastic.planning.job_shape import CudaGraphs
 
 LARGEST = 10**12
@@ -106,9 +106,9 @@ class ModelSizesConfig(Settings):
     """The hidden size of an expert."""
     shared_ffn: int = Field(default=0, ge=0, le=LARGEST)
     """The hidden size of the shared experts."""
-    expert_parallel: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    expert_parallel: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """The expert-parallel size."""
-    expert_tensor: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    expert_tensor: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """The tensor-parallel size of the experts."""
     sequence_parallel: bool = False
     """The script's `--sequence-parallel`."""
@@ -120,7 +120,7 @@ class ModelSizesConfig(Settings):
     """Bytes per gradient element."""
     optimizer_bytes: int = Field(default=12, ge=0, le=100)
     """Bytes of master weights and optimizer state that a GPU holds per parameter."""
-    optimizer_instances: int = Field(default=0, ge=0, le=MOST_DEVICES)
+    optimizer_instances: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """Number of distributed optimizer instances, or 0 without a distributed optimizer."""
     untied_output: bool = False
     """The script's `--untie-embeddings-and-output-weights`."""
@@ -177,17 +177,17 @@ class ModuleConfig(Settings):
 
     name: Text
     """Name of the module in the script. The language model is named `language`."""
-    first: int = Field(ge=0, le=MOST_DEVICES)
+    first: int = Field(ge=0, le=MAX_DEVICES)
     """First rank of the module."""
-    tensor: int = Field(ge=1, le=MOST_DEVICES)
+    tensor: int = Field(ge=1, le=MAX_DEVICES)
     """Tensor-parallel size of the module."""
-    width: int = Field(ge=1, le=MOST_DEVICES)
+    width: int = Field(ge=1, le=MAX_DEVICES)
     """Number of ranks in one pipeline stage of one replica of the module: TP x CP."""
-    replicas: int = Field(ge=1, le=MOST_DEVICES)
+    replicas: int = Field(ge=1, le=MAX_DEVICES)
     """Data-parallel size of the module."""
-    stages: int = Field(ge=1, le=MOST_DEVICES)
+    stages: int = Field(ge=1, le=MAX_DEVICES)
     """Pipeline-parallel size of the module."""
-    together: int = Field(ge=1, le=MOST_DEVICES)
+    together: int = Field(ge=1, le=MAX_DEVICES)
     """Number of the module's replicas that are dropped together after a failure, so that its
     expert-parallel groups stay complete."""
 
@@ -252,19 +252,19 @@ class MegatronConfig(Settings):
     just had the job launched again, or those of an earlier start (docs/torchrun.md)."""
     bridge: bool = False
     """Whether the script calls Megatron Bridge instead of Megatron-LM."""
-    context: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    context: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """The script's `--context-parallel-size`."""
-    expert_sizes: tuple[Annotated[int, Field(ge=1, le=MOST_DEVICES)], ...] = ()
+    expert_sizes: tuple[Annotated[int, Field(ge=1, le=MAX_DEVICES)], ...] = ()
     """The expert-parallel size and the experts' TP size, if the model has experts."""
-    replicas_together: int = Field(default=1, ge=1, le=MOST_DEVICES)
+    replicas_together: int = Field(default=1, ge=1, le=MAX_DEVICES)
     """Number of replicas that are dropped together after a failure, to keep the job's
     context-parallel groups, expert-parallel groups and optimizer instances complete. `everstep
     megatron` derives it from the script's flags."""
-    adjacent_replicas: int = Field(default=0, ge=0, le=MOST_DEVICES)
+    adjacent_replicas: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """With `--use-tp-pp-dp-mapping`, the number of replicas in each block of consecutive ranks.
     Within a block, the ranks are ordered by pipeline stage. 0 means that all replicas form one
     block."""
-    neighbors: int = Field(default=0, ge=0, le=MOST_DEVICES)
+    neighbors: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """Number of consecutive ranks that DeepEP, HybridEP or Userbuffers take for NVLink neighbors,
     or 0 if the script uses none of them. These ranks stay in one NVLink domain, even with
     cluster.tensor_across_nodes. At the level `restarts`, you may set it yourself."""

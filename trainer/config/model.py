@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field, field_validator
 
 from everstep.elastic.config.base import Settings, Text
-from everstep.elastic.config.limits import MOST_LAYERS
+from everstep.elastic.config.limits import MAX_LAYERS
 
 BYTE_VALUES: Final = 256
 """The smallest vocabulary size for data whose tokens are bytes."""
@@ -82,7 +82,7 @@ class ModelConfig(Settings):
     For a model from model.provider, the result of the check is cached in `~/.cache/everstep/models`
     until the settings, megatron-core or a file that the provider imports changes. If the provider
     reads other files, run `everstep model check` after you change them."""
-    num_layers: int | None = Field(default=None, ge=1, le=MOST_LAYERS)
+    num_layers: int | None = Field(default=None, ge=1, le=MAX_LAYERS)
     """Number of transformer layers. It is required unless model.hf or model.provider is set."""
     hidden_size: int | None = Field(default=None, ge=1, le=1_000_000)
     """Hidden size of the transformer. It is required unless model.hf or model.provider is set."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from everstep.elastic.config.cluster import MOST_DEVICES
+from everstep.elastic.config.cluster import MAX_DEVICES
 from everstep.trainer.config.run import RunConfig
 
 
@@ -63,10 +63,10 @@ def _growth_problems(config: RunConfig) -> Iterator[str]:
             f"{most} is not a multiple of the {together} replicas that the job's context-parallel, "
             f"expert-parallel or optimizer groups span. Set it to {most + -most % together}."
         )
-    elif (devices := most * parallel.tensor * parallel.pipeline) > MOST_DEVICES:
+    elif (devices := most * parallel.tensor * parallel.pipeline) > MAX_DEVICES:
         yield (
             f"{most:,} replicas need {devices:,} devices, but a job may have at most "
-            f"{MOST_DEVICES:,}."
+            f"{MAX_DEVICES:,}."
         )
     elif is_one_ep_group and train.optimizer_mirrors:
         yield (

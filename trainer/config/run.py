@@ -29,8 +29,8 @@ from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.model import ModelConfig
 from everstep.trainer.config.script import ScriptConfig
 
-MOST_STEPS: Final = 10**9
-MOST_SAMPLES: Final = 10**6
+MAX_STEPS: Final = 10**9
+MAX_SAMPLES: Final = 10**6
 """The largest allowed batch size."""
 
 USUALLY_UNDECAYED: Final = ("*norm*", "*bias")
@@ -49,11 +49,9 @@ def _plain(steps: float) -> Any:
     return steps if steps % 1 else int(steps)
 
 
-Steps = Annotated[
-    float, Field(gt=0, le=MOST_STEPS), AfterValidator(_plain), PlainSerializer(_plain)
-]
+Steps = Annotated[float, Field(gt=0, le=MAX_STEPS), AfterValidator(_plain), PlainSerializer(_plain)]
 WarmupSteps = Annotated[
-    float, Field(ge=0, le=MOST_STEPS), AfterValidator(_plain), PlainSerializer(_plain)
+    float, Field(ge=0, le=MAX_STEPS), AfterValidator(_plain), PlainSerializer(_plain)
 ]
 
 SCHEDULE_SETTINGS: Final = (
@@ -111,7 +109,7 @@ class DataConfig(Settings):
     all processes of a node share one copy. The order takes 16 bytes per document and epoch. If
     null, each process keeps the order in its own memory. Chat data does not use the cache, and
     takes 12 bytes per conversation in each worker."""
-    leave_out: tuple[Annotated[int, Field(ge=0, le=MOST_STEPS)], ...] = ()
+    leave_out: tuple[Annotated[int, Field(ge=0, le=MAX_STEPS)], ...] = ()
     """Global batches to skip, such as those that caused a loss spike. They are numbered from 0 in
     the order of the data. A rollback can skip more batches, in addition to these.
 
@@ -141,9 +139,9 @@ class DataConfig(Settings):
 class RampPart(Settings):
     """One part of a batch size ramp: some steps with a smaller batch."""
 
-    samples: int = Field(ge=1, le=MOST_SAMPLES)
+    samples: int = Field(ge=1, le=MAX_SAMPLES)
     """Global batch size during this part of the batch size ramp-up."""
-    steps: int = Field(ge=1, le=MOST_STEPS)
+    steps: int = Field(ge=1, le=MAX_STEPS)
     """Number of steps in this part of the batch size ramp-up."""
 
 
@@ -161,7 +159,7 @@ class ParameterGroup(Settings):
 class StageConfig(Settings):
     """A later training stage. Omitted settings keep their values from the previous stage."""
 
-    from_step: int | None = Field(default=None, ge=1, le=MOST_STEPS)
+    from_step: int | None = Field(default=None, ge=1, le=MAX_STEPS)
     """First step of the training stage, counted from 0."""
     from_tokens: int | None = Field(default=None, ge=1, le=10**18)
     """Begin the stage with the first step after this many tokens, instead of at `from_step`. Tokens
@@ -175,7 +173,7 @@ class StageConfig(Settings):
     that earlier steps deferred have been used."""
     seq_length: int | None = Field(default=None, ge=1, le=100_000_000)
     """Sequence length of the training stage, in tokens."""
-    global_batch_size: int | None = Field(default=None, ge=1, le=MOST_SAMPLES)
+    global_batch_size: int | None = Field(default=None, ge=1, le=MAX_SAMPLES)
     """Global batch size of the training stage. Setting it ends train.batch_ramp."""
     rotary_base: int | None = Field(default=None, ge=1, le=10**12)
     """RoPE base (`rope_theta`) of the stage. It is required if the stage's sequence length exceeds
@@ -198,7 +196,7 @@ class StageConfig(Settings):
     """
     lr_wsd_decay_style: EndStyle | None = None
     """Shape of the final decay of a WSD schedule."""
-    schedule_from_step: int | None = Field(default=None, ge=0, le=MOST_STEPS)
+    schedule_from_step: int | None = Field(default=None, ge=0, le=MAX_STEPS)
     """Continue the previous stage's learning-rate schedule instead of beginning a new one, and
     count the schedule's steps from this step of the run. Only the schedule settings that this stage
     gives are changed. For example, 0 with a lower `learning_rate` scales down the run's original
@@ -218,9 +216,9 @@ class StageConfig(Settings):
 class TrainConfig(Settings):
     """The steps, batch sizes, precision, optimizer and learning-rate schedule."""
 
-    steps: int = Field(ge=1, le=MOST_STEPS)
+    steps: int = Field(ge=1, le=MAX_STEPS)
     """Total number of optimizer steps of the run. Steps are counted from 0."""
-    global_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
+    global_batch_size: int = Field(ge=1, le=MAX_SAMPLES)
     """Number of samples in one step, across all replicas."""
     batch_ramp: tuple[RampPart, ...] = ()
     """Batch size ramp-up: the smaller global batch sizes that the run begins with, in order."""
@@ -242,7 +240,7 @@ class TrainConfig(Settings):
     A job that lost GPUs during the ramp begins to defer once the batch has been rebalanced from
     measured step times. A rollback that skips data skips whole steps, so it may skip up to one
     extra batch. Plans also get `first_sample`, and checkpoints `next_sample`."""
-    micro_batch_size: int = Field(ge=1, le=MOST_SAMPLES)
+    micro_batch_size: int = Field(ge=1, le=MAX_SAMPLES)
     """Number of samples in one forward pass of a replica. A replica's last microbatch may be
     smaller."""
     fixed_microbatches: bool | None = None
@@ -276,11 +274,11 @@ class TrainConfig(Settings):
     base or learning-rate schedule (docs/own-loop/stages.md). The step count and the optimizer state
     carry over. The job's own settings are stage 0, and the entries of this list are stages 1, 2 and
     so on."""
-    valid_every: int | None = Field(default=None, ge=1, le=MOST_STEPS)
+    valid_every: int | None = Field(default=None, ge=1, le=MAX_STEPS)
     """Number of steps between evaluations of the validation loss. The first and the last step are
     evaluated too. An evaluation uses the weights from the start of its step. If null, there is no
     validation."""
-    valid_samples: int = Field(default=64, ge=1, le=MOST_SAMPLES)
+    valid_samples: int = Field(default=64, ge=1, le=MAX_SAMPLES)
     """Number of validation samples in each evaluation. Every evaluation uses the same samples."""
     # There is no upper bound, because it depends on the model which learning rate is too high.
     learning_rate: float = Field(default=1e-3, gt=0)
@@ -338,7 +336,7 @@ class TrainConfig(Settings):
     """Epsilon that Adam adds to its denominator."""
     clip_grad: float = Field(default=1.0, ge=0, le=1e9)
     """Clip gradients to this global L2 norm. 0 turns clipping off."""
-    max_skipped_updates: int = Field(default=20, ge=1, le=MOST_STEPS)
+    max_skipped_updates: int = Field(default=20, ge=1, le=MAX_STEPS)
     """Number of consecutive optimizer updates that may be skipped, because the loss or gradients
     are not finite, before the job halts."""
     seed: int = Field(default=1234, ge=0, lt=2**63)
@@ -350,9 +348,9 @@ class TrainConfig(Settings):
     """Initial loss scale with float16, which keeps small gradients from underflowing."""
     min_loss_scale: float = Field(default=1.0, ge=1e-9, le=2**32)
     """Minimum loss scale with float16."""
-    loss_scale_window: int = Field(default=1000, ge=1, le=MOST_STEPS)
+    loss_scale_window: int = Field(default=1000, ge=1, le=MAX_STEPS)
     """Number of consecutive steps without an overflow after which the loss scale doubles."""
-    hysteresis: int = Field(default=2, ge=1, le=MOST_STEPS)
+    hysteresis: int = Field(default=2, ge=1, le=MAX_STEPS)
     """Number of float16 gradient overflows after which the loss scale is halved."""
     shard_optimizer: bool = False
     """Use the distributed optimizer (ZeRO-1), which shards the optimizer state across the replicas.
@@ -392,7 +390,7 @@ class TrainConfig(Settings):
     of the run directory, or JOB-PARENT-HASH if that name is `run`. A new W&B run starts in that
     group whenever another controller becomes the leader, and whenever logging is retried after an
     error. With `WANDB_MODE=offline`, upload with `wandb sync RUN_DIR/wandb/offline-run-*`."""
-    weights_digest_every: int = Field(default=100, ge=0, le=MOST_STEPS)
+    weights_digest_every: int = Field(default=100, ge=0, le=MAX_STEPS)
     """Number of steps between hashes of the full, unsharded weights. The last step is hashed too. 0
     turns hashing off."""
 

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 from pydantic import Field, model_validator
 
 from everstep.elastic.config.base import Settings, Text
-from everstep.elastic.config.cluster import MOST_DEVICES
+from everstep.elastic.config.cluster import MAX_DEVICES
 from everstep.elastic.config.log_names import train_alike
 
 SCRIPT_MODEL: Final = "__main__:model"
@@ -122,7 +122,7 @@ class ScriptConfig(Settings):
     restart it (docs/forks.md)."""
     numa_binding: NumaBinding | None = None
     """How each rank is bound to the CPUs near its GPU, as with `torchrun --numa-binding`."""
-    world_size: int = Field(default=0, ge=0, le=MOST_DEVICES)
+    world_size: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """World size for which the script's arguments are validated. 0 means the size of one replica.
     """
     loop: Literal["everstep", "megatron"] = "everstep"

@@ -17,7 +17,7 @@ from operator import itemgetter
 
 from everstep.elastic.protocol.data_order import data_step
 from everstep.ntp.layout.ranges import Range
-from everstep.trainer.config.run import MOST_STEPS, BlendPart, StageConfig, TrainConfig
+from everstep.trainer.config.run import MAX_STEPS, BlendPart, StageConfig, TrainConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ def _stages(train: TrainConfig) -> tuple[TrainingStage, ...]:
 
 def _following(before: TrainingStage, given: StageConfig) -> TrainingStage:
     first = given.from_step or bisect_left(
-        range(MOST_STEPS), given.from_tokens or 0, before.first_step, key=before.tokens_until
+        range(MAX_STEPS), given.from_tokens or 0, before.first_step, key=before.tokens_until
     )
     changed = given.model_dump(include={"seq_length", "global_batch_size"}, exclude_none=True)
     if given.global_batch_size is not None:

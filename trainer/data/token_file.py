@@ -42,9 +42,9 @@ tokens."""
 SAMPLES = 64
 """The number of pieces of PREFIX.bin that the fingerprint covers."""
 SAMPLE_BYTES = 4096
-FEWEST_ZEROS = 4096
+MIN_ZEROS = 4096
 """So many zero bytes count as a hole left by a failed copy, if they cover a whole document."""
-MOST_ZEROS = 1 << 20
+MAX_ZEROS = 1 << 20
 """So many count as a hole anywhere."""
 
 
@@ -91,7 +91,7 @@ class TokenFile:
         place = begin + offset * size
         data = self.data.read(place, count * size)
         if not self.data.has_sums and not any(data):
-            self._refuse_hole(max(begin, place - MOST_ZEROS), min(end, place + MOST_ZEROS))
+            self._refuse_hole(max(begin, place - MAX_ZEROS), min(end, place + MAX_ZEROS))
         return np.frombuffer(data, self.dtype)
 
     def largest_token(self, most_bytes: int) -> int:
@@ -108,7 +108,7 @@ class TokenFile:
         return largest
 
     def _refuse_hole(self, start: int, stop: int) -> None:
-        stop = max(stop, start + FEWEST_ZEROS)
+        stop = max(stop, start + MIN_ZEROS)
         if stop <= self.data.size and not self.data.read(start, stop - start).strip(b"\0"):
             raise DataError(
                 f"{self.prefix}.bin is damaged: bytes {start} to {stop - 1} are all zero. Copy the "

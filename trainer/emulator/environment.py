@@ -12,7 +12,7 @@ from unittest.mock import patch
 from everstep.trainer.emulator import build, reports
 
 GPUS = "EMULATED_GPUS"
-MOST_GPUS = 16
+MAX_GPUS = 16
 STARTUP = Path(__file__).with_name("startup")
 
 

@@ -54,7 +54,7 @@ from everstep.trainer.script.execs import Exec, on_exec
 from everstep.trainer.script.plain_load import PlainLoad
 from everstep.trainer.script.tracebacks import users_traceback
 
-_MOST_EXECS: Final = 5
+_MAX_EXECS: Final = 5
 _LAUNCHERS: Final = ("torch.distributed.run", "torch.distributed.launch")
 _CRASHES: Final = (signal.SIGSEGV, signal.SIGABRT, signal.SIGFPE)
 
@@ -141,7 +141,7 @@ class _Read:
             self.process.end(_FailedAfterAsking(answer) if may_blame_gpu else answer, found.error)
 
         def follow(made: Exec | None) -> NoReturn:
-            if made is None or made.script.module in _LAUNCHERS or self.execs == _MOST_EXECS:
+            if made is None or made.script.module in _LAUNCHERS or self.execs == _MAX_EXECS:
                 why = f"the script trains in another process; exec only `{sys.executable} SCRIPT`"
                 end(NoHooks(why))
             replace(self, script=made.script, execs=self.execs + 1, files=files())._exec(made)

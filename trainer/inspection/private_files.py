@@ -31,9 +31,9 @@ from uuid import uuid4
 from everstep.trainer.inspection import read_only_programs
 from everstep.trainer.script.file_changes import WRITING
 
-MOST_BYTES: Final = 2**30
+MAX_BYTES: Final = 2**30
 """The limit of the private files, which share the temporary directory with the whole node."""
-_MOST_LINKS: Final = 40
+_MAX_LINKS: Final = 40
 _KEEPS_A_CACHE: Final = re.compile(
     r"(huggingface_hub|modelscope|datasets\.(load|builder)|transformers\.dynamic_module_utils"
     r"|tiktoken|triton|flashinfer|torch\.(_inductor|_dynamo|hub|utils\.cpp_extension))\b"
@@ -156,7 +156,7 @@ class PrivateFiles:
             found = found.parent if part == ".." else found / part
             # Such a link may lead to a pipe or a deleted file, which has no path.
             is_descriptor = not left and found.parts[1:2] == ("proc",)
-            may_follow = (left or follows) and links < _MOST_LINKS and not is_descriptor
+            may_follow = (left or follows) and links < _MAX_LINKS and not is_descriptor
             if may_follow and os.path.islink(place := self._place(found)):  # noqa: PTH114
                 left = [*place.readlink().parts, *left]
                 found = found.parent
@@ -202,7 +202,7 @@ class PrivateFiles:
         elif place.is_file():
             self._places[seen] = copy = self._new_place()
             size = place.stat().st_size if keeps_content else 0
-            if 0 < size < MOST_BYTES // 4:
+            if 0 < size < MAX_BYTES // 4:
                 shutil.copy(place, copy)
             else:
                 # A file this large is usually a log, to which the script only appends.

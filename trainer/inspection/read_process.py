@@ -23,7 +23,7 @@ import psutil
 
 from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.inspection.private_files import MOST_BYTES, PrivateFiles
+from everstep.trainer.inspection.private_files import MAX_BYTES, PrivateFiles
 from everstep.trainer.megatron_loop.base.children import Child, end_orphans, run_and_exit
 from everstep.trainer.model.in_subprocess import Inconclusive
 
@@ -119,8 +119,8 @@ def _keep(
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         while not wait([child.connection, child.sentinel, caller], _POLL_SECONDS):
-            if not creates_for_real and files.size() > MOST_BYTES:
-                failure = Inconclusive(f"The script writes over {MOST_BYTES >> 30} GiB.")
+            if not creates_for_real and files.size() > MAX_BYTES:
+                failure = Inconclusive(f"The script writes over {MAX_BYTES >> 30} GiB.")
                 return _Report(failure, [], needs_real_files=True)
         with suppress(EOFError):
             if child.connection.poll():

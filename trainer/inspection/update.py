@@ -41,7 +41,7 @@ from everstep.trainer.model.job_shape import job_shape
 from everstep.trainer.script import code_changes, snapshot, user_files
 from everstep.trainer.script.snapshot import Snapshot
 
-MOST_CODE_BYTES: Final = 400_000
+MAX_CODE_BYTES: Final = 400_000
 """The size limit of the code in an `everstep update`. A controller's plan may hold two updates, and
 etcd accepts 1.5 MB."""
 RESTART: Final = "Stop the job, which saves a checkpoint, and start it with the new command."
@@ -77,10 +77,10 @@ def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     new_config, new_code = _read(asked, code, _misread(config, code), keeps_code=request.keeps_code)
 
     files = code_changes.encoded_changes(first_code, new_code)
-    if len(files) > MOST_CODE_BYTES:
+    if len(files) > MAX_CODE_BYTES:
         raise ValueError(
             f"The files that changed since the job started take {len(files) // 1000} kB when "
-            f"compressed, but an update is limited to {MOST_CODE_BYTES // 1000} kB. {RESTART}"
+            f"compressed, but an update is limited to {MAX_CODE_BYTES // 1000} kB. {RESTART}"
         )
     settings = json.dumps(changed_settings(started_with, new_config))
     renamed = renamed_logs(started_with.script.arguments, new_config.script.arguments)

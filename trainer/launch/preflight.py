@@ -41,7 +41,7 @@ from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.process.accelerators import accelerator_of
 
 DEVICES: Final = Path("/dev")
-MOST_DESCRIPTORS: Final = 1 << 17
+MAX_DESCRIPTORS: Final = 1 << 17
 """The highest limit of open files to request, even if the hard limit allows more."""
 LAST_PORT: Final = 65535
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -255,7 +255,7 @@ def _descriptors(start: Start) -> Iterator[str]:
     clients = loop_of(start.config).store_connections() if workers else 0
     needed = 40 + max(4 * workers + clients, 3 * peers, cluster.nodes)
     usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = MOST_DESCRIPTORS if most == resource.RLIM_INFINITY else most
+    allowed = MAX_DESCRIPTORS if most == resource.RLIM_INFINITY else most
     if allowed < needed:
         yield (
             f"A process of this job needs about {needed:,} open files, but the limit is "
@@ -263,7 +263,7 @@ def _descriptors(start: Start) -> Iterator[str]:
             "in the systemd unit of slurmd or containerd), or use fewer devices."
         )
     elif usual != resource.RLIM_INFINITY:
-        wanted = max(usual, needed, min(allowed, MOST_DESCRIPTORS))
+        wanted = max(usual, needed, min(allowed, MAX_DESCRIPTORS))
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
 
 

@@ -19,7 +19,7 @@ from everstep.ntp.padded.padding import Sizes
 from everstep.trainer.config.checkpoint_flags import SAVE, load_flags
 from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.config.ramp import samples_before
-from everstep.trainer.config.run import MOST_STEPS, RunConfig
+from everstep.trainer.config.run import MAX_STEPS, RunConfig
 
 USUAL_PEAK_FLOPS = 989e12
 """The peak FLOP/s of an H100 in bfloat16, used for estimates if model.peak_flops is not set."""
@@ -89,7 +89,7 @@ def shape_from_flags(config: RunConfig) -> JobShape:
         chunks=megatron.virtual_stages,
         batch_tolerance=train.batch_tolerance,
         # Megatron decides what skipped updates mean: with float16, a run begins with many.
-        max_skipped_updates=MOST_STEPS,
+        max_skipped_updates=MAX_STEPS,
     )
 
 

@@ -50,8 +50,8 @@ QUIET = 1e-4
 rounding errors from looking like spikes."""
 
 # Limits for logarithms: a norm may be 0, and exp overflows above about 709.
-LEAST = 1e-300
-LARGEST_LOGARITHM = 700.0
+MIN_VALUE = 1e-300
+MAX_LOGARITHM = 700.0
 
 FIRST_VALUES = 100
 """The number of initial values from which megatron-core's spike rule learns what is normal."""
@@ -176,10 +176,10 @@ class _OfLogarithm:
     @property
     def bound(self) -> float | None:
         bound = self._logarithm.bound
-        return None if bound is None else math.exp(min(bound, LARGEST_LOGARITHM))
+        return None if bound is None else math.exp(min(bound, MAX_LOGARITHM))
 
     def observe(self, value: float, in_a_row: int) -> None:
-        self._logarithm.observe(math.log(max(value, LEAST)), in_a_row)
+        self._logarithm.observe(math.log(max(value, MIN_VALUE)), in_a_row)
 
 
 class _LargestOfFirst:

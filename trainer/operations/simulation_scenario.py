@@ -8,7 +8,7 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from everstep.elastic.config.limits import MOST_HISTORY_BYTES, read_limited
+from everstep.elastic.config.limits import MAX_HISTORY_BYTES, read_limited
 from everstep.elastic.controller.save_interval import LONGEST_SECONDS
 from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.memory import FRAGMENTATION, whole_memory_problem
@@ -85,7 +85,7 @@ def failures_of(
         raise ValueError("--rate: A trace has its own failure rate. Remove this option.")
     if repair_hours is not None:
         raise ValueError("--repair-hours: A trace has its own repair times. Remove this option.")
-    text = decode_trace(read_limited(Path(name), MOST_HISTORY_BYTES), name)
+    text = decode_trace(read_limited(Path(name), MAX_HISTORY_BYTES), name)
     return replace(read_trace(text, name, nodes, days), replayed=replay)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from everstep.trainer.script.snapshot import Snapshot
 
-MOST_DIFF_LINES = 200
+MAX_DIFF_LINES = 200
 LINE_CHARACTERS = 200
 
 
@@ -67,9 +67,9 @@ def unified_diff(old: Snapshot, new: Snapshot) -> str:
             first, second = map(str.splitlines, texts)
             yield from difflib.unified_diff(first, second, name, name, n=1, lineterm="")
 
-    shown = [line[:LINE_CHARACTERS] for line in islice(lines(), MOST_DIFF_LINES + 1)]
-    if len(shown) > MOST_DIFF_LINES:
-        shown[-1] = f"(only the first {MOST_DIFF_LINES} lines of the diff are shown)"
+    shown = [line[:LINE_CHARACTERS] for line in islice(lines(), MAX_DIFF_LINES + 1)]
+    if len(shown) > MAX_DIFF_LINES:
+        shown[-1] = f"(only the first {MAX_DIFF_LINES} lines of the diff are shown)"
     return "\n".join(shown)
 
 

@@ -46,7 +46,7 @@ ARCHIVE: Final = "EVERSTEP_CODE"
 """The environment variable with the path from which a process reads its parent's copy of the user's
 code."""
 INDEX: Final = "snapshot.json"
-MOST_DIGESTS: Final = 5000
+MAX_DIGESTS: Final = 5000
 """The number of file names and digests that fit into one etcd value, which is limited to 1.5 MiB.
 """
 
@@ -130,11 +130,11 @@ class Snapshot(msgspec.Struct, frozen=True):
     def digests(self) -> dict[str, str]:
         """Return a hash of each of the user's Python files that the job imports, by file name."""
         named = [(name, xxh3_64_hexdigest(self.files[at])) for name, at in self.imported.items()]
-        digests = dict(named[:MOST_DIGESTS])
-        rest = sorted(named[MOST_DIGESTS:])
+        digests = dict(named[:MAX_DIGESTS])
+        rest = sorted(named[MAX_DIGESTS:])
         if rest:
             together = xxh3_64_hexdigest(repr(rest).encode())
-            digests[f"a file beyond the first {MOST_DIGESTS}"] = together
+            digests[f"a file beyond the first {MAX_DIGESTS}"] = together
         return digests
 
     def storable(self) -> Snapshot:

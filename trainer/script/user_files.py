@@ -22,7 +22,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from everstep.elastic.config.limits import MOST_SCRIPT_BYTES, LimitExceeded, read_limited
+from everstep.elastic.config.limits import MAX_SCRIPT_BYTES, LimitExceeded, read_limited
 from everstep.elastic.linux.readers import readers_of
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.script.libraries import libraries_digest
@@ -47,7 +47,7 @@ def of_script(script: str, module: str | None = None) -> Snapshot:
     path = absolute(script)
     home = str(Path.cwd() if module else Path(script).resolve().parent)
     try:
-        start = Snapshot(path, home, {path: read_limited(Path(path), MOST_SCRIPT_BYTES)})
+        start = Snapshot(path, home, {path: read_limited(Path(path), MAX_SCRIPT_BYTES)})
     except LimitExceeded as error:
         raise ModelRefused(str(error)) from None
     return _Search(start, [home, *sys.path]).extended([path], [module or "", _ALWAYS_IMPORTED])

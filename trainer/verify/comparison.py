@@ -30,7 +30,7 @@ HALF_TOLERANCES: Final = {"loss": 5e-3, "gradient norm": 5e-2}
 """Relative tolerances. They cover several steps, over which rounding errors add up."""
 NOISE_FACTOR: Final = 10
 """How far a value may exceed the largest difference between the two jobs under torchrun."""
-MOST_RANDOM_ERROR: Final = 0.45
+MAX_RANDOM_ERROR: Final = 0.45
 """Other dropout masks do not explain a metric that has about halved or doubled."""
 _KINDS: Final = {
     Trial.KILL: RecoveryKind.SAME_LAYOUT,
@@ -126,7 +126,7 @@ class Reference:
         resumed = min(ranks[0].updates)
         is_blind = any(it.outcome == Outcome.NOT_VERIFIED for it in _checks(trial, run)[-1:])
         is_random = self._start.has_dropout or (is_blind and row.result is Result.DIFFERS)
-        if is_random and max(self._errors(ranks).values(), default=0.0) < MOST_RANDOM_ERROR:
+        if is_random and max(self._errors(ranks).values(), default=0.0) < MAX_RANDOM_ERROR:
             row.result = Result.NOT_VERIFIED
             row.details += " Another layout draws other random numbers. Verify without dropout too."
         # Only rank 0 is sure to hold the same weights as before.

@@ -20,8 +20,8 @@ from everstep.trainer.views.svg import rect, text
 WIDTH = 960.0
 LEFT = 64.0
 RIGHT = 16.0
-MOST_POINTS = 2000
-MOST_SLOTS = 200
+MAX_POINTS = 2000
+MAX_SLOTS = 200
 ROW = 14.0
 
 
@@ -57,7 +57,7 @@ class Series:
         self.steps.append(step)
         self.values.append(math.nan if value is None else value)
 
-    def thinned(self, kept: frozenset[int], most: int = MOST_POINTS) -> list[Point]:
+    def thinned(self, kept: frozenset[int], most: int = MAX_POINTS) -> list[Point]:
         """Return the series downsampled to about `most` points.
 
         The result has the minimum and maximum of each interval, the first and last points, the
@@ -98,7 +98,7 @@ def loss_chart(
 
     `failures` are the steps with a failure. `other` is a second run, which is drawn for comparison.
     """
-    return _step_chart("the loss", noun, losses, failures, other, bands=bands[-MOST_POINTS:])
+    return _step_chart("the loss", noun, losses, failures, other, bands=bands[-MAX_POINTS:])
 
 
 def throughput_chart(
@@ -121,7 +121,7 @@ def _step_chart(
     height = 300.0
     top = 16.0
     bottom = 36.0
-    near = frozenset(step + near for step in failures[-MOST_POINTS:] for near in (-1, 0, 1))
+    near = frozenset(step + near for step in failures[-MAX_POINTS:] for near in (-1, 0, 1))
     own = values.thinned(near)
     beneath = other.thinned(near) if other is not None else []
     finite = [point.value for point in (*own, *beneath) if math.isfinite(point.value)]
@@ -164,7 +164,7 @@ def _step_chart(
         width = max(3.0, x(band.last) - x(band.first))
         area = f'x="{x(band.first):.1f}" y="{top}" width="{width:.1f}" height="{y(low) - top:.0f}"'
         body.append(f'<rect class="{band.kind}" {area}><title>{band.title}</title></rect>')
-    for step in sorted(set(failures[-MOST_POINTS:])):
+    for step in sorted(set(failures[-MAX_POINTS:])):
         title = f"<title>a failure in {noun} {step}</title>"
         down = f'x1="{x(step):.1f}" x2="{x(step):.1f}" y1="{top}" y2="{height - bottom}"'
         body.append(f'<line class="failed" {down}>{title}</line>')
@@ -190,7 +190,7 @@ def slot_chart(plans: Sequence[PlanEntry], ended_at: float, loop: str = "everste
         for slot, member in plan.slots.items():
             rows.setdefault(slot.replace("slot", noun), []).append((plan.at, member))
     changed = [slot for slot, spans in rows.items() if len(spans) > 1]
-    shown = sorted(changed, key=_by_number)[:MOST_SLOTS]
+    shown = sorted(changed, key=_by_number)[:MAX_SLOTS]
     steady = len(rows) - len(shown)
     began = plans[0].at
     top = 8.0

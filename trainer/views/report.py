@@ -75,9 +75,9 @@ NO_WORK = (
     "with several attempts also includes their wasted training.</p>"
 )
 BANDS = '<p class="dim">Amber bands mark spikes and NaNs, and gray ones skipped iterations.</p>'
-MOST_ROWS = 500
+MAX_ROWS = 500
 """The most rows in a table. The latest rows are shown."""
-MOST_DRAWINGS = 20
+MAX_DRAWINGS = 20
 """The most drawings of shard layouts, one for each set of TP ranks without a GPU. The latest sets
 are drawn."""
 STYLE = """
@@ -512,7 +512,7 @@ def _drawings(run_dir: Path, plans: Sequence[PlanEntry]) -> str:
             generations[frozenset(vacant)].append(plan.generation)
     degrees = {plan.generation: plan.degrees for plan in plans}
     drawn = []
-    for places, numbers in list(generations.items())[-MOST_DRAWINGS:]:
+    for places, numbers in list(generations.items())[-MAX_DRAWINGS:]:
         names = sorted({".".join(re.findall(r"(?:replica|slot) (\d+)", name)) for name in places})
         try:
             ahead = forecast(shape, devices, failed_coordinates(names, shape, devices))
@@ -549,14 +549,14 @@ def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:
 
 
 def _table(head: Sequence[str], numbers: Sequence[int], rows: Sequence[Sequence[object]]) -> str:
-    """Return an HTML table of the last `MOST_ROWS` rows. The columns in `numbers` are
+    """Return an HTML table of the last `MAX_ROWS` rows. The columns in `numbers` are
     right-aligned.
     """
     if not rows:
         return ""
-    omitted = len(rows) - MOST_ROWS
+    omitted = len(rows) - MAX_ROWS
     note = f'<p class="dim">The first {omitted:,} rows are omitted.</p>' if omitted > 0 else ""
-    body = "".join(f"<tr>{_cells(row, numbers)}</tr>" for row in rows[-MOST_ROWS:])
+    body = "".join(f"<tr>{_cells(row, numbers)}</tr>" for row in rows[-MAX_ROWS:])
     return note + _wide(f"<table><tr>{_cells(head, numbers, 'th')}</tr>{body}</table>")
 
 

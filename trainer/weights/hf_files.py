@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.elastic.config.limits import MOST_HF_CONFIG_BYTES, MOST_INDEX_BYTES, read_json
+from everstep.elastic.config.limits import MAX_HF_CONFIG_BYTES, MAX_INDEX_BYTES, read_json
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hf import text_model, text_tensor
 from everstep.trainer.config.hub import local_path, main_file, model_file, optional_file
@@ -62,7 +62,7 @@ def download_initial(config: RunConfig) -> None:
 
 def read_config(name: str) -> dict[str, Any]:
     """Read a model's config.json, without downloading its weights. Raises ModelRefused."""
-    return _object(_config_file(name), MOST_HF_CONFIG_BYTES)
+    return _object(_config_file(name), MAX_HF_CONFIG_BYTES)
 
 
 class HfFiles:
@@ -108,7 +108,7 @@ class HfFiles:
 
     def _indexed(self) -> list[str]:
         index = _found(self._name, f"{SINGLE} and {INDEX}", model_file(self._name, INDEX))
-        files = _object(index, MOST_INDEX_BYTES).get("weight_map")
+        files = _object(index, MAX_INDEX_BYTES).get("weight_map")
         if not isinstance(files, dict) or not all(isinstance(f, str) for f in files.values()):
             raise ModelRefused(f"{index} has no valid weight_map. Download it again.")
         return sorted({file for key, file in files.items() if self.needed_as(key)})

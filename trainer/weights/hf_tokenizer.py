@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from everstep.elastic.config.limits import MOST_INDEX_BYTES, read_json, read_limited
+from everstep.elastic.config.limits import MAX_INDEX_BYTES, read_json, read_limited
 from everstep.trainer.data.builder.tokenizers import (
     END_OF_TEXT,
     Ranks,
@@ -192,7 +192,7 @@ def read_tokenizer(name: str, most_ids: int | None = None) -> HfTokenizer:
 
 def read_object(path: Path | None) -> dict[str, Any]:
     """Read the JSON object in a file, or return {} for None. Raises ValueError or OSError."""
-    if not isinstance(found := read_json(path, MOST_INDEX_BYTES) if path else {}, dict):
+    if not isinstance(found := read_json(path, MAX_INDEX_BYTES) if path else {}, dict):
         raise DataError(f"{path} does not contain a JSON object. Download it again.")
     return found
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
-from everstep.elastic.config.limits import MOST_INDEX_BYTES, read_json, read_limited
+from everstep.elastic.config.limits import MAX_INDEX_BYTES, read_json, read_limited
 from everstep.elastic.config.paths import located
 from everstep.trainer.data.builder.tokenizers import END_OF_TEXT, O200K_WORDS, WORDS
 from everstep.trainer.data.errors import DataError
@@ -86,7 +86,7 @@ def _gpt2(arguments: Arguments) -> HfTokenizer:
     if not (arguments.get("vocab_file") and arguments.get("merge_file")):
         return read_tokenizer("hf:openai-community/gpt2")
     ids = read_object(located(arguments["vocab_file"]))
-    lines = read_limited(located(arguments["merge_file"]), MOST_INDEX_BYTES).decode().splitlines()
+    lines = read_limited(located(arguments["merge_file"]), MAX_INDEX_BYTES).decode().splitlines()
     end = ids.get(END_OF_TEXT, len(ids))
     content = tokenizer_json.of_merges(ids, lines, {END_OF_TEXT: end})
     roles = dict.fromkeys(("bos_token", "eos_token", "unk_token"), END_OF_TEXT)
@@ -101,7 +101,7 @@ def _tiktoken(file: str, special: Sequence[str], arguments: Arguments) -> HfToke
     size = int(arguments.get("vocab_size") or 2**17)
     names = [*special, *(f"<SPECIAL_{id}>" for id in range(len(special), reserved))]
     try:
-        entries = read_json(located(file), MOST_INDEX_BYTES)[: size - reserved]
+        entries = read_json(located(file), MAX_INDEX_BYTES)[: size - reserved]
         ranks = {
             base64.b64decode(entry["token_bytes"]): entry["rank"] + reserved for entry in entries
         }

@@ -38,9 +38,9 @@ from everstep.elastic.store.job_clock import join_clock
 from everstep.elastic.store.private_etcd import LOOPBACK, PrivateEtcd
 from everstep.trainer.selftest.commands import RunError, line_count, progress, scratch_folder
 
-GPUS, NODES_TOGETHER, FEWEST_NODES, MOST_NODES = 8, 16, 128, 2048
+GPUS, NODES_TOGETHER, MIN_NODES, MAX_NODES = 8, 16, 128, 2048
 LIMIT_SECONDS = 480
-MOST_WRITES = 64
+MAX_WRITES = 64
 """The writes under way at once. More would time out while they wait for this one process."""
 TARGET = 0.2
 PREFIX = keys.job_prefix(JOB)
@@ -57,10 +57,10 @@ class Step(NamedTuple):
 
 def measure(count: int) -> None:
     """Run the job on `count` nodes, and print its costs. Raises RunError."""
-    if count not in range(FEWEST_NODES, MOST_NODES + 1, NODES_TOGETHER):
+    if count not in range(MIN_NODES, MAX_NODES + 1, NODES_TOGETHER):
         raise RunError(
             f"--loopback-nodes is {count}, but must be a multiple of {NODES_TOGETHER} from "
-            f"{FEWEST_NODES} to {MOST_NODES}."
+            f"{MIN_NODES} to {MAX_NODES}."
         )
     needed, (usual, most) = 3 * count + 200, resource.getrlimit(resource.RLIMIT_NOFILE)
     if most < needed:
@@ -103,7 +103,7 @@ class _Job:
         self._leases: dict[int, int] = {}
         self._plans, self._received = PlanHistory(), dict[str, set[int]]()
         self._watches: list[asyncio.Task[None]] = []
-        self._writing = asyncio.Semaphore(MOST_WRITES)
+        self._writing = asyncio.Semaphore(MAX_WRITES)
 
     async def run(self) -> None:
         async with AsyncExitStack() as stack:

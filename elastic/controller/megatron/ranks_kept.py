@@ -17,7 +17,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.plan import Plan
 
-MOST_REASONS = 4
+MAX_REASONS = 4
 
 
 class RanksKept:
@@ -90,4 +90,4 @@ def _why_new(job: Job, plan: Plan) -> list[str]:
         f"{', '.join(few(names))} needed a new process, because {why}"
         for why, names in devices.items()
     )
-    return list(clauses)[:MOST_REASONS]
+    return list(clauses)[:MAX_REASONS]

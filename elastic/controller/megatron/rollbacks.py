@@ -27,7 +27,7 @@ from everstep.elastic.protocol.messages import Anomaly, RollbackRequested
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.formatting import counted
 
-MOST_LISTED = 8
+MAX_LISTED = 8
 """The most states or earlier rollbacks that a message lists."""
 
 
@@ -222,7 +222,7 @@ class Rollbacks:
         if request.step > entry.step:
             return self._refuse(request, f"the job has only reached iteration {entry.step}")
         if state is None:
-            oldest = sorted({it.step + 1 for it in self._states.loadable()})[:MOST_LISTED]
+            oldest = sorted({it.step + 1 for it in self._states.loadable()})[:MAX_LISTED]
             return self._refuse(
                 request,
                 f"no snapshot or checkpoint of iteration {self._first_changed(request)} or earlier "
@@ -243,7 +243,7 @@ class Rollbacks:
     def _halt(self, wanted: _Wanted, state: State | None) -> list[Effect]:
         """End the job after too many rollbacks, if possible with a state from before the spike."""
         settings = self._job.anomalies.settings
-        earlier = [*filter(_counts, self._recent)][-min(settings.max_rollbacks, MOST_LISTED) :]
+        earlier = [*filter(_counts, self._recent)][-min(settings.max_rollbacks, MAX_LISTED) :]
         evidence = ", ".join(f"from iteration {it.step + 1} to {it.resume_step}" for it in earlier)
         self._end.begin(
             "halted",

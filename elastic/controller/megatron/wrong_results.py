@@ -17,7 +17,7 @@ from everstep.elastic.controller.events import Effect
 from everstep.elastic.controller.job import Job
 from everstep.elastic.controller.megatron.ending import MegatronEnding
 from everstep.elastic.controller.megatron.flaky_gpus import ON_TRIAL, FlakyGpus, groups_of
-from everstep.elastic.controller.megatron.policy.evidence import MOST_SUSPECTS
+from everstep.elastic.controller.megatron.policy.evidence import MAX_SUSPECTS
 from everstep.elastic.controller.megatron.policy.policy import FailurePolicy
 from everstep.elastic.controller.megatron.policy.restrictions import banned_gpus, can_spare
 from everstep.elastic.controller.megatron.rollbacks import Rollbacks
@@ -191,7 +191,7 @@ class WrongResults:
             elif is_wider or not anomaly.suspects:
                 sources = groups[0]
         is_watched = anomaly.at < plan.snapshots.watch_until
-        if sources is None and is_watched and len(plan.members) <= MOST_SUSPECTS:
+        if sources is None and is_watched and len(plan.members) <= MAX_SUSPECTS:
             # No later error will say more, so only leaving replicas out can.
             sources = [member.device for member in plan.members]
         return seen._replace(sources=None if sources is None else tuple(sorted(sources)))

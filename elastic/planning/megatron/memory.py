@@ -41,7 +41,7 @@ may use it, because the alternative is not to train at all."""
 LARGEST_UNCHECKED = 2.0
 """The most state that a guest's rank may hold while neither limit is known, as a multiple of a full
 replica's. A guest that runs out of memory costs a restart, after which the job has no guests."""
-MOST_FITS = 4
+MAX_FITS = 4
 """The number of different amounts of recomputation that the planner compares for a replica."""
 
 _UNMEASURED = MemoryProfile(total=inf, usable=inf)
@@ -140,7 +140,7 @@ def _fits(
     enough = stages + ceil((stages - 1) / max(1, fewest // stages))
     fits = [Fit(levels[0], largest(levels[0]))]
     for recomputed in levels[1:]:
-        if not 0 < fits[-1].group < enough or len(fits) == MOST_FITS:
+        if not 0 < fits[-1].group < enough or len(fits) == MAX_FITS:
             break
         if (group := largest(recomputed)) > fits[-1].group:
             fits.append(Fit(recomputed, group))

@@ -32,10 +32,10 @@ from everstep.elastic.planning.placement import Row
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.ntp.layout.groups import Coordinate
 
-MOST_PASSES: Final = 2
+MAX_PASSES: Final = 2
 """The most batches that an encoder replica may run for each microbatch of the language model. The
 limit exists because the encoder keeps their activations."""
-MOST_READS: Final = 4
+MAX_READS: Final = 4
 """The most batches that a rank may read for each batch that it uses.
 
 A rank reads all batches of every data loader from which it needs any. Shrinking from 8 replicas to
@@ -139,10 +139,10 @@ def _best_first(shape: JobShape) -> Iterator[Counts]:
 
     def fitting(encoder: ModuleGrid, languages: int) -> Iterator[int]:
         bridges = (_bridge(encoder, language, count, languages) for count in sizes(encoder))
-        return (b.encoders for b in bridges if b.is_accepted and b.most_passes <= MOST_PASSES)
+        return (b.encoders for b in bridges if b.is_accepted and b.most_passes <= MAX_PASSES)
 
     for languages in sizes(language):
-        if languages > MOST_READS * gcd(languages, language.replicas):
+        if languages > MAX_READS * gcd(languages, language.replicas):
             continue
         for others in product(*(fitting(encoder, languages) for encoder in encoders)):
             counts = dict(zip(modules, (languages, *others), strict=True))

@@ -20,7 +20,7 @@ from everstep.health.events import DeviceId
 from everstep.ntp.layout.expert_parallel import EpGroups
 from everstep.ntp.layout.groups import Coordinate
 
-MOST_TURNS = 8
+MAX_TURNS = 8
 """The most passes that the ring of expert backups may make over the replicas of an expert-parallel
 group. The fewest is 2."""
 
@@ -33,7 +33,7 @@ def with_best_mirror_ring(shape: JobShape, devices: Sequence[DeviceId]) -> JobSh
     if (ep_groups := shape.ep_groups) is None or not ep_groups.mirrors:
         return shape
     preferred = preferred_devices(shape, devices)
-    strides = {-(-ep_groups.size // turns) for turns in range(2, MOST_TURNS + 1)}
+    strides = {-(-ep_groups.size // turns) for turns in range(2, MAX_TURNS + 1)}
     best = min(
         (replace(ep_groups, stride=stride) for stride in sorted(strides, reverse=True)),
         key=lambda candidate: on_one_node(candidate, preferred),

@@ -10,7 +10,7 @@ the experts that they would adopt.
 
 Workers differ only in their location, so this module just counts slots.
 `elastic.planning.placement` finds out whether and how the workers can fill them. After
-`MOST_TRIALS` placement attempts, the search returns its best result so far, and the plan's reason
+`MAX_TRIALS` placement attempts, the search returns its best result so far, and the plan's reason
 says so.
 
 Rejected and impossible choices become the plan's alternatives, each with its throughput and the
@@ -47,7 +47,7 @@ from everstep.elastic.planning.placement import (
 from everstep.elastic.planning.shard_holders import shard_count
 from everstep.elastic.protocol.plan import Action, Alternative, NoPlan
 
-MOST_TRIALS = 1000
+MAX_TRIALS = 1000
 """The most times that one search may try another TP degree for a replica."""
 
 Degrees = Mapping[int, int]
@@ -168,7 +168,7 @@ def _choose(search: _Search) -> Choice | NoPlan:
         *_without_reduced(search, chosen),
         *_with_all_slots(search, chosen),
     )
-    is_cut = search.trials >= MOST_TRIALS
+    is_cut = search.trials >= MAX_TRIALS
     remark = "the search for better TP degrees was cut short" * is_cut
     return Choice(placement, alternatives, remark)
 
@@ -222,7 +222,7 @@ def _grown(search: _Search, degrees: Degrees, most: Degrees) -> Degrees:
     impossible: set[tuple[int, int]] = set()
     while True:
         for replica, degree in _raises(search, degrees, most):
-            if search.trials >= MOST_TRIALS:
+            if search.trials >= MAX_TRIALS:
                 return degrees
             if (replica, degree) in impossible:
                 continue

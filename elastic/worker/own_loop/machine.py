@@ -74,7 +74,7 @@ from everstep.elastic.worker.own_loop.events import Effect, EffectAtOnce, Event,
 from everstep.health.heartbeat import Activity
 from everstep.ntp.layout.groups import Coordinate, GroupAxis, GroupKey
 
-LEAST_SECONDS_TO_STOP = 3.0
+MIN_SECONDS_TO_STOP = 3.0
 """The minimum time that a rank gets to stop when it is told to. The duration of short steps varies
 too much to derive a timeout from it alone."""
 
@@ -176,7 +176,7 @@ class WorkerMachine:
         plan = self.plan
         if self.cold or plan is None or plan.is_continued(self.session.step - 1):
             return limit
-        return min(limit, LEAST_SECONDS_TO_STOP + 2 * self.compute_seconds)
+        return min(limit, MIN_SECONDS_TO_STOP + 2 * self.compute_seconds)
 
     def wants_save(self, tier: Tier) -> bool:
         """Return whether a checkpoint that the controller requested in `tier` is still unsaved."""

@@ -34,7 +34,7 @@ WHOLE = ((2,), (2,))
 SILENT_SECONDS = 60.0
 TOOK_OVER = '"event":"took_over"'
 DECAY_STEPS = 5000
-FURTHER, MOST_STEPS = 10, 2000
+FURTHER, MAX_STEPS = 10, 2000
 """Steps after which a job surely goes on, and within which all has to happen."""
 TRAINING = (Condition.STEPPING, Condition.DEGRADED)
 SETTINGS = ("--ignore-daemonsets", "--delete-emptydir-data", "--force")
@@ -78,7 +78,7 @@ class Job:
 
     def wait_until(self, happened: Callable[[JobStatus], bool]) -> JobStatus:
         """Wait until the status is such; fails if the job goes on without that."""
-        last = self.status().step + MOST_STEPS
+        last = self.status().step + MAX_STEPS
 
         def looks() -> bool:
             now = self.status()

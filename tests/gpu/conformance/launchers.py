@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from everstep.elastic.snapshots.pace import Pace
 from everstep.trainer.emulator import hardware
-from everstep.trainer.emulator.environment import MOST_GPUS
+from everstep.trainer.emulator.environment import MAX_GPUS
 from tests.add_ons import add_on
 from tests.e2e.monitoring.servers import free_ports
 from tests.emulator.environment import variables
@@ -173,7 +173,7 @@ def _variables(record):
     path = os.pathsep.join(map(str, [Path(sys.executable).parent, os.environ["PATH"], *etcd]))
     own = {"RECORD": str(record), "PATH": path, "CUDA_DEVICE_MAX_CONNECTIONS": "1"}
     own[hardware.FOLDER] = str(record / "hardware")
-    return variables(MOST_GPUS, transformer_engine=True) | own | SECRETS
+    return variables(MAX_GPUS, transformer_engine=True) | own | SECRETS
 
 
 def _note_launchers(record, pids):

@@ -18,7 +18,7 @@ from torch.distributed import TCPStore
 
 from everstep.trainer.emulator import reports
 from everstep.trainer.emulator.build import installed_torch
-from everstep.trainer.emulator.environment import MOST_GPUS
+from everstep.trainer.emulator.environment import MAX_GPUS
 from tests.add_ons import add_on
 from tests.emulator import ROOT
 from tests.emulator.environment import variables
@@ -100,7 +100,7 @@ def rank_variables(transformer_engine, checkout=None):
     path = os.pathsep.join(map(str, filter(None, (ROOT, checkout, *kept))))
     with patch.dict(os.environ, PYTHONPATH=path, CUDA_DEVICE_MAX_CONNECTIONS="1"):
         os.environ.pop("CUDA_VISIBLE_DEVICES", None)
-        return os.environ | variables(MOST_GPUS, transformer_engine=transformer_engine)
+        return os.environ | variables(MAX_GPUS, transformer_engine=transformer_engine)
 
 
 def _end_of(log):

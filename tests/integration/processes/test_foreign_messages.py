@@ -15,13 +15,13 @@ import pytest
 from torch.distributed import DistNetworkError
 
 from everstep.elastic.checkpoint.served_files import (
-    MOST_REQUEST_BYTES,
+    MAX_REQUEST_BYTES,
     FileServer,
     Read,
     open_served,
 )
 from everstep.elastic.rendezvous.client import RendezvousStore
-from everstep.elastic.rendezvous.server import MOST_BYTES, Add, Put, RendezvousServer
+from everstep.elastic.rendezvous.server import MAX_BYTES, Add, Put, RendezvousServer
 from everstep.elastic.wire.client import MessageConnection
 from everstep.elastic.wire.server import HEADER, frame
 from everstep.elastic.wire.signatures import password_of
@@ -78,7 +78,7 @@ async def rendezvous(tmp_path: Path) -> None:
     def use() -> None:
         with closing(RendezvousStore(address, SECONDS, TOKEN)) as store:
             store.set("key", b"value")
-            sent = foreign(MOST_BYTES, pickle.dumps(Planted(tmp_path / "made")))
+            sent = foreign(MAX_BYTES, pickle.dumps(Planted(tmp_path / "made")))
             sent["a sum of what is no number"] = b"".join(
                 (frame(password_of(TOKEN)), frame(encoded(Add("key", 1))))
             )
@@ -106,7 +106,7 @@ async def files(tmp_path: Path) -> None:
         def use() -> None:
             planted = pickle.dumps(Planted(tmp_path / "made"))
             with open_served(address, SHARE, SECONDS, TOKEN) as file:
-                sent = foreign(MOST_REQUEST_BYTES, planted)
+                sent = foreign(MAX_REQUEST_BYTES, planted)
                 sent["a message for another port"] = b"".join(
                     (frame(password_of(TOKEN)), frame(encoded(Put("key", b""))))
                 )

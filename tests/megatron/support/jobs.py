@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from everstep.trainer.emulator import hardware, reports
-from everstep.trainer.emulator.environment import MOST_GPUS
+from everstep.trainer.emulator.environment import MAX_GPUS
 from tests.e2e.scripts.command import run_script
 from tests.emulator.environment import variables
 from tests.gpu.stock_megatron import results
@@ -88,7 +88,7 @@ def run_job(
     (reported := folder / "reports.jsonl").unlink(missing_ok=True)
     settings = (*SETTINGS, f"cluster.spare_devices={spares}", *settings)
     line = [options, f"--nnodes {nodes} --nproc-per-node {gpus}", *(f"--set {s}" for s in settings)]
-    environment = variables(MOST_GPUS, transformer_engine=transformer_engine)
+    environment = variables(MAX_GPUS, transformer_engine=transformer_engine)
     environment |= {reports.VARIABLE: str(reported), **connections(*flags), **SECRETS}
     patches = (partial(os.chdir, folder), partial(record_ranks, folder), *patches)
     trains = "--dry-run" not in options

@@ -10,7 +10,7 @@ from tests.emulator.trace import SYNCHRONIZE, traced
 pytestmark = pytest.mark.chaos
 
 STEPS = 2
-MOST = 2
+MAX_READS = 2
 """The host reads the commit vote, and then its receipt."""
 
 
@@ -45,4 +45,4 @@ def test_more_microbatches_need_no_more_synchronizations(cluster, changes):
         chapters = story(config, {})
         counts.append(cluster.run(synchronizations, len(members_of(chapters)), config, chapters))
     assert counts[0] == counts[1]
-    assert all(0 < second <= MOST for _first, second in counts[0])
+    assert all(0 < second <= MAX_READS for _first, second in counts[0])

@@ -25,10 +25,10 @@ FAILURES = 50
 """Each causes two generations: one without the lost worker, and one after its return."""
 WARM_UP_FAILURES = 5
 
-MOST_NEW_OBJECTS = 40
+MAX_NEW_OBJECTS = 40
 """Fewer than one for each failure."""
-MOST_NEW_HEAP_BYTES = 256 << 10
-MOST_NEW_GPU_BYTES = 16 << 10
+MAX_NEW_HEAP_BYTES = 256 << 10
+MAX_NEW_GPU_BYTES = 16 << 10
 
 DENSE = {"num_layers": 1, "hidden_size": 8, "num_attention_heads": 2, "ffn_hidden_size": 8}
 EXPERTS = DENSE | {"num_moe_experts": 4, "moe_ffn_hidden_size": 4}
@@ -131,12 +131,12 @@ def check_flat(early: Usage, late: Usage, slack: int = 0) -> None:
     assert late.descriptors <= early.descriptors + slack
     assert late.threads <= early.threads + slack
     grown = Counter(late.objects) - Counter(early.objects)
-    assert max(grown.values(), default=0) <= MOST_NEW_OBJECTS, grown.most_common(10)
+    assert max(grown.values(), default=0) <= MAX_NEW_OBJECTS, grown.most_common(10)
     if early.gpu_bytes:
         # The heap grows here, as the emulator keeps a vector clock for every stream it ever had.
-        assert late.gpu_bytes <= early.gpu_bytes + MOST_NEW_GPU_BYTES
+        assert late.gpu_bytes <= early.gpu_bytes + MAX_NEW_GPU_BYTES
     else:
-        assert late.heap_bytes <= early.heap_bytes + MOST_NEW_HEAP_BYTES
+        assert late.heap_bytes <= early.heap_bytes + MAX_NEW_HEAP_BYTES
 
 
 def soak(cluster: Cluster, job: Job, slack: int = 0) -> None:

@@ -99,7 +99,7 @@ def test_the_past_counts_once_it_is_known_who_uses_a_device(root: Path, pipe: in
 def test_a_long_past_is_read_to_its_end(
     root: Path, pipe: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kernel_log, "MOST_BYTES", 10)
+    monkeypatch.setattr(kernel_log, "MAX_BYTES", 10)
     log = new_log(root)
     record = f"4,1,100,-;{XID}\n".encode()
     os.write(pipe, record)

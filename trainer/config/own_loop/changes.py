@@ -21,7 +21,7 @@ from everstep.ntp.layout.ranges import Range
 from everstep.trainer.config.checks import problems_of
 from everstep.trainer.config.ramp import batch_size, samples_before
 from everstep.trainer.config.run import (
-    MOST_STEPS,
+    MAX_STEPS,
     SCHEDULE_SETTINGS,
     BlendPart,
     RunConfig,
@@ -89,7 +89,7 @@ def blend_at(config: RunConfig, step: int) -> tuple[BlendPart, ...]:
     return stage_at(config.train, step).blend or own
 
 
-def paths_of(config: RunConfig, steps: int = MOST_STEPS + 1) -> list[str]:
+def paths_of(config: RunConfig, steps: int = MAX_STEPS + 1) -> list[str]:
     """Return the data paths of the first `steps` steps, in the order of their first use."""
     firsts = (stage.first_step for stage in stages_of(config.train) if stage.first_step < steps)
     return list(dict.fromkeys(part.path for step in firsts for part in blend_at(config, step)))
@@ -275,7 +275,7 @@ def _corners(train: TrainConfig) -> Iterator[int]:
             step = origin + int(count)
             if rates.schedule_by_samples:
                 samples = count * train.global_batch_size
-                step = bisect_left(range(MOST_STEPS), samples, key=partial(samples_before, train))
+                step = bisect_left(range(MAX_STEPS), samples, key=partial(samples_before, train))
             yield from (step - 1, step, step + 1)
 
 
@@ -387,7 +387,7 @@ def _remaining_ramp(
     """
     old, new = stage_at(past, step).train, stage_at(wanted, step).train
     later = (stage for stage in stages_of(wanted) if stage.first_step > step)
-    end = next((stage.first_step for stage in later if not stage.train.batch_ramp), MOST_STEPS)
+    end = next((stage.first_step for stage in later if not stage.train.batch_ramp), MAX_STEPS)
     borders = {
         _step_of(border, left_out) for train in (old, new) for border in _ramp_borders(train)
     }

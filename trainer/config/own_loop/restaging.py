@@ -32,7 +32,7 @@ STAGES: Final = "train.stages"
 BY_UPDATE: Final = tuple(name for name in STAGED if name not in ("data.kind", "train.steps"))
 """The settings that can change in a running job."""
 REMEDY: Final = "stop the job, which saves a checkpoint, and resume it with the change"
-MOST_BYTES: Final = 400_000
+MAX_BYTES: Final = 400_000
 """The size limit of an `everstep update`. A controller's plan may hold two updates, and etcd
 accepts 1.5 MB."""
 
@@ -62,8 +62,8 @@ def restaged(
         settings[STAGES] = [
             e.model_dump(mode="json", exclude_defaults=True) for e in new.train.stages
         ]
-    if len(written := json.dumps(settings | {SOURCES: sources_of(checked)})) > MOST_BYTES:
-        sizes = f"{len(written) // 1000} kB, but an update is limited to {MOST_BYTES // 1000} kB"
+    if len(written := json.dumps(settings | {SOURCES: sources_of(checked)})) > MAX_BYTES:
+        sizes = f"{len(written) // 1000} kB, but an update is limited to {MAX_BYTES // 1000} kB"
         return UpdateChecked(id, problem=f"The stages take {sizes}. Instead, {REMEDY}.")
     # Training continues during the check, so the stage will begin at a later step than this one.
     changes = tuple(

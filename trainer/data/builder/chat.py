@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from everstep.elastic.config.limits import MOST_INDEX_BYTES, read_json, read_limited
+from everstep.elastic.config.limits import MAX_INDEX_BYTES, read_json, read_limited
 from everstep.elastic.config.paths import located
 from everstep.trainer.data.builder.messages import (
     InvalidChat,
@@ -54,7 +54,7 @@ def read_template(tokenizer: str, file: str | None) -> Template:
     try:
         for file_name in ("special_tokens_map.json", "tokenizer_config.json"):
             if found := tokenizer_file(name, file_name):
-                settings |= read_json(found, MOST_INDEX_BYTES)
+                settings |= read_json(found, MAX_INDEX_BYTES)
         path: Path | None = located(file) if file else tokenizer_file(name, "chat_template.jinja")
         own = read_limited(path).decode("utf-8-sig") if path else settings.get("chat_template")
         named = {entry["name"]: entry["template"] for entry in own} if isinstance(own, list) else {}

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final
 
-from everstep.elastic.config.limits import MOST_RECORD_NESTING, parse_json
+from everstep.elastic.config.limits import MAX_RECORD_NESTING, parse_json
 
 MESSAGES: Final = "messages"
 LIST_KEYS: Final = (MESSAGES, "conversations", "conversation")
@@ -80,7 +80,7 @@ def messages_of(turns: list[Any], system: object, template: str) -> list[Message
 def decoded(value: Any, name: str) -> Any:
     """Parse a value if it is a string of JSON, as tools often are. Raises InvalidChat."""
     try:
-        return parse_json(value, MOST_RECORD_NESTING) if value and isinstance(value, str) else value
+        return parse_json(value, MAX_RECORD_NESTING) if value and isinstance(value, str) else value
     except ValueError as error:
         raise InvalidChat(f"{name} must be JSON, but is {value!r:.80} ({error})") from None
 

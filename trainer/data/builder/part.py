@@ -24,7 +24,7 @@ from everstep.trainer.data.errors import DataError, Unreadable
 from everstep.trainer.data.formats import source_of
 
 PART_BYTES: Final = 16 << 20
-MOST_TOKENS: Final = 2**31 - 1
+MAX_TOKENS: Final = 2**31 - 1
 """The limit on a document's length in Megatron's index."""
 
 
@@ -194,10 +194,10 @@ def build_part(
         for pieces in encoded(texts if rules.template is None else (), tokenizer):
             if length := sum(map(write, pieces)):
                 lengths.append(length + write(end))
-            if length >= MOST_TOKENS:
+            if length >= MAX_TOKENS:
                 raise DataError(
                     f"A document in {slices[-1].path} has {length:,} tokens, but the index allows "
-                    f"fewer than {MOST_TOKENS:,}. Split the document into several files."
+                    f"fewer than {MAX_TOKENS:,}. Split the document into several files."
                 )
     _file(target, ".lengths").write_bytes(np.array(lengths, "<i4").tobytes())
     record = PartRecord(

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, TextIO
 
 from everstep.elastic.config.limits import (
+    MAX_JSON_VALUES,
+    MAX_RECORD_BYTES,
+    MAX_RECORD_NESTING,
     MIB,
-    MOST_JSON_VALUES,
-    MOST_RECORD_BYTES,
-    MOST_RECORD_NESTING,
     LimitExceeded,
     parse_json,
     too_deep_json,
@@ -31,7 +31,7 @@ PIECE: Final = 1 << 18
 NO_TEXT: Final = re.compile("[\0\udc80-\udcff]")
 BOM: Final = "\ufeff"
 """The byte-order mark, which concatenated files also have in the middle."""
-TOO_LONG: Final = f"the record is longer than the limit of {MOST_RECORD_BYTES // MIB} MiB"
+TOO_LONG: Final = f"the record is longer than the limit of {MAX_RECORD_BYTES // MIB} MiB"
 CHAT_KINDS: Final = ("jsonl", "json", "parquet")
 FIRST_RECORDS: Final = 20
 """The number of records that are read to detect whether a file has texts or conversations."""
@@ -154,7 +154,7 @@ def _some_lines(source: InputFile, field: Field, start: int, stop: int) -> Itera
             # The line that contains the previous byte belongs to an earlier part.
             file.seek(start - 1)
             _skip_line(file, stop)
-        while (begin := file.tell()) < stop and (line := file.readline(MOST_RECORD_BYTES + 1)):
+        while (begin := file.tell()) < stop and (line := file.readline(MAX_RECORD_BYTES + 1)):
             found = _line(line, field, "")
             yield found if isinstance(found, str) else replace(found, byte=begin)
             if not line.endswith(b"\n"):
@@ -168,8 +168,8 @@ def _skip_line(file: BinaryIO, stop: int) -> None:
 
 
 def _bounded_lines(file: TextIO) -> Iterator[str]:
-    """Yield the lines of a file, each truncated to MOST_RECORD_BYTES + 1 characters."""
-    while line := file.readline(MOST_RECORD_BYTES + 1):
+    """Yield the lines of a file, each truncated to MAX_RECORD_BYTES + 1 characters."""
+    while line := file.readline(MAX_RECORD_BYTES + 1):
         yield line
         while line and not line.endswith("\n"):
             line = file.readline(PIECE)
@@ -182,11 +182,11 @@ def _lines(source: InputFile, field: Field) -> Iterator[Record]:
 
 
 def _line(line: bytes, field: Field, place: str) -> Record:
-    if len(line) > MOST_RECORD_BYTES:
+    if len(line) > MAX_RECORD_BYTES:
         return Broken(f"{place}column 1: {TOO_LONG}")
     try:
         text = line.decode(errors="surrogatepass").lstrip(BOM).rstrip()
-        return text and _content(parse_json(text, MOST_RECORD_NESTING), field, f"{place}column 1")
+        return text and _content(parse_json(text, MAX_RECORD_NESTING), field, f"{place}column 1")
     except json.JSONDecodeError as error:
         there = error.doc[error.pos : error.pos + 10]
         return Broken(f"{place}column {error.colno}: {error.msg}, at {there!r}")
@@ -234,11 +234,11 @@ def _values(source: InputFile, field: Field) -> Iterator[Record]:
 def _place_of_error(source: InputFile) -> str:
     """Return the line of a syntax error, which ijson does not report, if the file is small."""
     with source.text() as file:
-        text = file.read(MOST_RECORD_BYTES)
+        text = file.read(MAX_RECORD_BYTES)
     with suppress(ValueError, LimitExceeded):
         try:
-            if len(text) < MOST_RECORD_BYTES:
-                parse_json(text, MOST_RECORD_NESTING)
+            if len(text) < MAX_RECORD_BYTES:
+                parse_json(text, MAX_RECORD_NESTING)
         except json.JSONDecodeError as error:
             return f"line {error.lineno}, column {error.colno}: "
     return ""
@@ -258,7 +258,7 @@ class _LimitedJson:
 
         depth = values = 0
         for event in ijson.basic_parse(
-            self, multiple_values=True, buf_size=MOST_RECORD_BYTES, use_float=use_float
+            self, multiple_values=True, buf_size=MAX_RECORD_BYTES, use_float=use_float
         ):
             self._bytes_without_event = 0
             if event[0] in ("end_map", "end_array"):
@@ -266,9 +266,9 @@ class _LimitedJson:
             else:
                 depth += event[0] in ("start_map", "start_array")
                 values += 1
-                if depth - self._item_depth > MOST_RECORD_NESTING:
-                    raise too_deep_json(MOST_RECORD_NESTING)
-                if values > MOST_JSON_VALUES:
+                if depth - self._item_depth > MAX_RECORD_NESTING:
+                    raise too_deep_json(MAX_RECORD_NESTING)
+                if values > MAX_JSON_VALUES:
                     raise too_many_json_values()
             if depth <= self._item_depth:
                 values = self._bytes_of_item = 0
@@ -276,7 +276,7 @@ class _LimitedJson:
 
     def read(self, size: int) -> bytes:
         """Return at most `size` bytes for ijson. One character takes up to four bytes."""
-        if self._bytes_of_item > MOST_RECORD_BYTES:
+        if self._bytes_of_item > MAX_RECORD_BYTES:
             raise LimitExceeded(TOO_LONG)
         # ijson scans an unfinished string again after each read, so the reads grow with it.
         characters = min(size // 4, max(HEAD_BYTES, self._bytes_without_event))
@@ -287,7 +287,7 @@ class _LimitedJson:
 
 
 def _rows(source: InputFile, key: str) -> Iterator[str | Broken]:
-    csv.field_size_limit(MOST_RECORD_BYTES)
+    csv.field_size_limit(MAX_RECORD_BYTES)
     with source.text() as text:
         file = map(_whole_line, _bounded_lines(text))
         # Excel may name the separator in a line before the header.
@@ -336,7 +336,7 @@ def _rows(source: InputFile, key: str) -> Iterator[str | Broken]:
 
 
 def _whole_line(line: str) -> str:
-    if len(line) > MOST_RECORD_BYTES:
+    if len(line) > MAX_RECORD_BYTES:
         raise LimitExceeded(TOO_LONG)
     return line
 

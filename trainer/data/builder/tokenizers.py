@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from everstep.elastic.config.limits import MOST_INDEX_BYTES, LimitExceeded, read_json, read_limited
+from everstep.elastic.config.limits import MAX_INDEX_BYTES, LimitExceeded, read_json, read_limited
 from everstep.elastic.config.paths import located
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.hub import local_path, main_file, optional_file
@@ -164,7 +164,7 @@ def digest_of(name: str) -> str:
     """Return a digest of a tokenizer's kind and of the content of its file."""
     found = hashlib.blake2b(name.partition(":")[0].encode(), digest_size=8)
     if path := name.partition(":")[2]:
-        found.update(read_limited(located(path), MOST_INDEX_BYTES))
+        found.update(read_limited(located(path), MAX_INDEX_BYTES))
     return found.hexdigest()
 
 
@@ -198,7 +198,7 @@ class Ranks:
     def __init__(self, path: Path) -> None:
         import tiktoken
 
-        content = read_limited(path, MOST_INDEX_BYTES).removeprefix(codecs.BOM_UTF8)
+        content = read_limited(path, MAX_INDEX_BYTES).removeprefix(codecs.BOM_UTF8)
         lines = (line.split() for line in content.splitlines() if line)
         ranks = {base64.b64decode(token, validate=True): int(rank) for token, rank in lines}
         self.ranks = ranks
@@ -238,7 +238,7 @@ class HuggingFace:
         import tokenizers
 
         # The file's saved settings would truncate or pad documents, or apply BPE dropout.
-        saved = read_json(path, MOST_INDEX_BYTES) | {"truncation": None, "padding": None}
+        saved = read_json(path, MAX_INDEX_BYTES) | {"truncation": None, "padding": None}
         if "dropout" in saved["model"]:
             saved["model"]["dropout"] = None
         loaded: Any = tokenizers.Tokenizer.from_str(json.dumps(saved, ensure_ascii=False))
@@ -248,7 +248,7 @@ class HuggingFace:
         self.vocabulary = max(ids.values()) + 1
         self.named: Mapping[str, int] = ids
         config = path.with_name("tokenizer_config.json")
-        own: Any = read_json(config, MOST_INDEX_BYTES).get("eos_token") if config.exists() else None
+        own: Any = read_json(config, MAX_INDEX_BYTES).get("eos_token") if config.exists() else None
         ends = (own["content"] if isinstance(own, dict) else own, *ENDS)
         self.end_of_document: int | None = next((ids[end] for end in ends if end in ids), None)
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import numpy as np
 
-MOST_PARTS: Final = 1 << 16
+MAX_PARTS: Final = 1 << 16
 """The most samples after which a blend's order of data sets repeats. Finer weights are rounded, by
 less than 1/100,000 of their sum."""
 
@@ -56,18 +56,18 @@ def whole_parts(weights: Sequence[float]) -> list[int]:
     whole = [int(fraction * denominator) for fraction in exact]
     whole = [part // math.gcd(*whole) for part in whole]
     total = sum(whole)
-    if total <= MOST_PARTS:
+    if total <= MAX_PARTS:
         return whole
     # The largest remainders are rounded up.
-    divided = [divmod(part * MOST_PARTS, total) for part in whole]
+    divided = [divmod(part * MAX_PARTS, total) for part in whole]
     parts = [quotient for quotient, _ in divided]
     by_rest = sorted(range(len(parts)), key=lambda number: -divided[number][1])
-    for number in by_rest[: MOST_PARTS - sum(parts)]:
+    for number in by_rest[: MAX_PARTS - sum(parts)]:
         parts[number] += 1
     if 0 in parts:
         weight = weights[parts.index(0)]
         raise ValueError(
-            f"The blend weight {weight:g} is less than 1/{MOST_PARTS} of the sum of all weights "
+            f"The blend weight {weight:g} is less than 1/{MAX_PARTS} of the sum of all weights "
             f"({sum(weights):g}). Merge that data set with another one, or remove it."
         )
     return parts

@@ -50,7 +50,7 @@ from everstep.trainer.model.own_loop.resume_invariants import (
 )
 from everstep.trainer.model.own_loop.revisions import REVISION, refusals, revised
 
-MOST_DIFFERENCES: Final = 10
+MAX_DIFFERENCES: Final = 10
 """The most tensors to list when a checkpoint's tensors differ from the model's."""
 KEEP_WEIGHTS: Final = (
     "To start a new run from the trained weights, with a new optimizer state, give it another "
@@ -409,8 +409,8 @@ def _foreign(
     )
     tensors = differences(manifest.tensors, wanted)
     if tensors:
-        more = len(tensors) - MOST_DIFFERENCES
-        shown = [*tensors[:MOST_DIFFERENCES], *([f"and {more} more"] if more > 0 else [])]
+        more = len(tensors) - MAX_DIFFERENCES
+        shown = [*tensors[:MAX_DIFFERENCES], *([f"and {more} more"] if more > 0 else [])]
         what, remedy = "another model", "or restore the model's sizes. These tensors differ:"
         lines = [f"  {line}" for line in shown]
     else:

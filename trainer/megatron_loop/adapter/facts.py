@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config import checkpoint_flags
-from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.config.run import MAX_STEPS
 from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter import (
     features,
@@ -162,7 +162,7 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
     steps = last_steps + sum(steps for _, steps in ramp)
     if getattr(args, "train_full_dataset", False):
         notes.append("--train-full-dataset: The number of steps is not known in advance.")
-        steps = MOST_STEPS
+        steps = MAX_STEPS
     if phases := getattr(args, "phase_transition_iterations", None):
         notes.append(
             "--phase-transition-iterations: The job saves and exits after iteration "
@@ -171,7 +171,7 @@ def _train(args: Namespace, notes: list[str]) -> dict[str, Any]:
         )
     train = {
         # With --skip-train there may be none.
-        "steps": min(max(steps, 1), MOST_STEPS),
+        "steps": min(max(steps, 1), MAX_STEPS),
         "global_batch_size": size,
         "micro_batch_size": args.micro_batch_size,
         "seq_length": args.seq_length,
@@ -192,7 +192,7 @@ def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]
     # Without an interval, Megatron saves after the last step.
     return {
         "location": absolute_path(args.save),
-        "every_steps": min(args.save_interval or steps, MOST_STEPS),
+        "every_steps": min(args.save_interval or steps, MAX_STEPS),
     }
 
 

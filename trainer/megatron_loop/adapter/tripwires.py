@@ -20,7 +20,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, around
 
 CALL_PRETRAIN: Final = "train with the pretrain of megatron.training or of Megatron Bridge"
 _LAUNCHER: Final = re.compile(r"(.*/)?(torchrun|deepspeed|accelerate|ft_launcher|mpirun|srun)")
-_MOST_SLEEP_SECONDS: Final = 600
+_MAX_SLEEP_SECONDS: Final = 600
 """A script that has polled for this long is taken to wait for ranks, which a read does not have."""
 
 
@@ -58,7 +58,7 @@ class Tripwires:
 
     def _sleep(self, seconds: float) -> None:
         if threading.get_native_id() == self._process and os.environ.get("WORLD_SIZE") != "1":
-            if self._slept >= _MOST_SLEEP_SECONDS:
+            if self._slept >= _MAX_SLEEP_SECONDS:
                 why = (
                     f"the script has waited {self._slept:.0f} s, perhaps for other ranks; do not "
                     "wait while TORCHELASTIC_RUN_ID is `read`"

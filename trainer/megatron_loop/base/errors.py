@@ -23,7 +23,7 @@ from everstep.health.formatting import gist
 from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
 from everstep.trainer.megatron_loop.base.variables import RendezvousLost
 
-MOST_ERROR_CHARACTERS = 2000
+MAX_ERROR_CHARACTERS = 2000
 _BUGS = (KeyError, TypeError, NameError, AttributeError)
 _STORAGE_ERRNOS = (errno.EIO, errno.ESTALE, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENOTCONN)
 
@@ -75,9 +75,9 @@ def describe(error: BaseException) -> str:
     """Return an exception's type and message, shortened for a report to the controller."""
     # A secret that is cut in two could not be redacted later.
     text = redacted("".join(traceback.format_exception_only(error)).strip())
-    if len(text) > MOST_ERROR_CHARACTERS:
+    if len(text) > MAX_ERROR_CHARACTERS:
         # torch's errors of checkpoints quote whole tracebacks, which end with the reason.
-        text = f"{text[: MOST_ERROR_CHARACTERS // 2]} ... {text[-MOST_ERROR_CHARACTERS // 2 :]}"
+        text = f"{text[: MAX_ERROR_CHARACTERS // 2]} ... {text[-MAX_ERROR_CHARACTERS // 2 :]}"
     return text.encode(errors="replace").decode()
 
 

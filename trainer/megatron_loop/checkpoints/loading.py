@@ -44,7 +44,7 @@ from everstep.trainer.script.training_data import training_data
 from everstep.trainer.script.training_options import attempt_options
 
 T = TypeVar("T")
-MOST_VERIFIERS: Final = 64
+MAX_VERIFIERS: Final = 64
 """The ranks that share the verification of a checkpoint. Each of them looks up all its files."""
 
 
@@ -110,7 +110,7 @@ def _verify_repeat(assignment: Assignment, votes: Votes, source: Path) -> None:
         seals = Seals(flags.folder)
     else:
         return
-    verifiers = range(0, assignment.world_size, -(-assignment.world_size // MOST_VERIFIERS))
+    verifiers = range(0, assignment.world_size, -(-assignment.world_size // MAX_VERIFIERS))
 
     def is_share(path: Path) -> bool:
         name = f"{path.parent.name}/{path.name}"

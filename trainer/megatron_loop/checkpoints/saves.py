@@ -46,7 +46,7 @@ LONGEST_PAUSE_SECONDS = 60.0
 
 TIDYING_SECONDS: Final = 30.0
 """How long rank 0 waits for storage to measure a checkpoint, or to remove older snapshots."""
-MOST_REASON_CHARACTERS: Final = 500
+MAX_REASON_CHARACTERS: Final = 500
 LATE: Final = "late"
 CLEARED: Final = "cleared"
 
@@ -371,7 +371,7 @@ class Saves:
         # Rank 0 is asked first, because a list of all ranks is too large to send to each.
         witnesses = self._agree(witness if rank == 0 else []) or self._agree(witness)
         if rank == min(map(int, witnesses), default=0):
-            reason = (problem or "a write failed")[:MOST_REASON_CHARACTERS]
+            reason = (problem or "a write failed")[:MAX_REASON_CHARACTERS]
             reason = reason.encode(errors="replace").decode()
             print(f"everstep: WARNING: {what} failed: {reason}", file=sys.stderr)
             if step is not None:

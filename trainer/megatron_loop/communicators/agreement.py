@@ -20,7 +20,7 @@ from everstep.trainer.megatron_loop.communicators.tally import MODULUS
 
 FAN_IN: Final = 128
 """The most inventories that one rank merges."""
-MOST_STAGES: Final = 128
+MAX_STAGES: Final = 128
 """The largest group whose pairs connect early. Megatron may send messages in the default group,
 whose pairs are too many to tell every rank."""
 
@@ -50,7 +50,7 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def of_group(cls, purpose: str, size: int, channels: Collection[Channel]) -> Inventory:
         """Return the uses of one group, which has connected `channels`."""
-        used = ((purpose, size, it) for it in channels if it == WHOLE or size <= MOST_STAGES)
+        used = ((purpose, size, it) for it in channels if it == WHOLE or size <= MAX_STAGES)
         return cls({}, frozenset(used), frozenset(() if WHOLE in channels else [purpose]))
 
     @classmethod

@@ -47,7 +47,7 @@ ANSWER_SECONDS: Final = 3.0
 """How long a member waits for the others to stop."""
 DRAIN_SECONDS: Final = 12.0
 """When everything is aborted if the GPU is still busy, since a member may have died in step."""
-MOST_MEMBERS: Final = 512
+MAX_MEMBERS: Final = 512
 """The largest communicator whose members compare, since each takes 0.5 ms of one agent's time."""
 
 OUT_OF_STEP: Final = "the members of some communicators had stopped at different operations"
@@ -181,8 +181,8 @@ class Teardown:
                 self._abort(communicator, NEW_MEMBER)
             elif quiesce.abort_all or communicator in self._groups.private:
                 self._abort(communicator, "any communicator may have been stuck")
-            elif communicator.size > MOST_MEMBERS:
-                self._abort(communicator, f"some communicators have over {MOST_MEMBERS:,} members")
+            elif communicator.size > MAX_MEMBERS:
+                self._abort(communicator, f"some communicators have over {MAX_MEMBERS:,} members")
             elif is_first and communicator.size > 1:
                 comparisons.append(self._start(partial(self._compare, communicator)))
         self._start(self._abort_others)

@@ -39,7 +39,7 @@ from everstep.trainer.megatron_loop.base.refusal import MustNotTrain
 from everstep.trainer.megatron_loop.snapshots.snapshots import WeightsNotFinite
 from everstep.trainer.script.tracebacks import is_device_error, users_frames
 
-MOST_FRAMES = 12
+MAX_FRAMES = 12
 
 
 def ends_worker(error: BaseException) -> bool:
@@ -103,7 +103,7 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
             bug_in=bug.feature,
             why_hooks=corrections.why_needed(step),
         )
-    lines = traceback.format_list(users_frames(error)[-MOST_FRAMES:])
+    lines = traceback.format_list(users_frames(error)[-MAX_FRAMES:])
     shown = "".join(["Traceback (most recent call last):\n", *lines, text])
     step = error.step if isinstance(error, WeightsNotFinite) else step
     return ScriptRaised(generation, member, step, text, shown, cause)

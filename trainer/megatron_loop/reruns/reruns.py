@@ -31,7 +31,7 @@ from everstep.trainer.megatron_loop.watch.watch import Watch
 from everstep.trainer.numerics.loss_curve import Reading
 
 _KINDS: Final = (*NOT_FINITE, AnomalyKind.SPIKE, AnomalyKind.GRAD_NORM)
-MOST_RANKS_NAMED: Final = 8
+MAX_RANKS_NAMED: Final = 8
 BY_CHECKS, BY_WEIGHT_HASHES, BY_LOSS_CURVE = range(3)
 """The numbers of a step's anomalies. The controller keeps the first report with each number."""
 
@@ -275,5 +275,5 @@ class Reruns:
 
 def _listed(ranks: dict[int, Member]) -> str:
     named = [f"rank {rank} ({member.device})" for rank, member in ranks.items()]
-    more = [f"{len(named) - MOST_RANKS_NAMED} more"] if len(named) > MOST_RANKS_NAMED else []
-    return ", ".join([*named[:MOST_RANKS_NAMED], *more])
+    more = [f"{len(named) - MAX_RANKS_NAMED} more"] if len(named) > MAX_RANKS_NAMED else []
+    return ", ".join([*named[:MAX_RANKS_NAMED], *more])

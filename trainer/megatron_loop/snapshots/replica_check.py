@@ -30,7 +30,7 @@ from everstep.trainer.megatron_loop.votes.votes import Votes
 SAMPLED_ELEMENTS: Final = 64
 TOLERANCE: Final = 0.02
 """The `_fingerprint`s of unrelated values differ by about 1. Replicas may differ by rounding."""
-MOST_ROUNDS: Final = 64
+MAX_ROUNDS: Final = 64
 """Overflows of float16 delay an optimizer's first state, and plain SGD never has any."""
 NO_STATE_YET: Final = "no optimizer state yet"
 
@@ -41,7 +41,7 @@ class ReplicaCheck:
     def __init__(self, state: OptimizerState, votes: Votes) -> None:
         self._state = state
         self._votes = votes
-        self._rounds_left = MOST_ROUNDS
+        self._rounds_left = MAX_ROUNDS
 
     def why_unlike(self) -> str:
         """Return how the replicas differ, or "". All ranks must call this together."""

@@ -9,7 +9,7 @@ from typing import Final
 from everstep.elastic.snapshots import host_memory
 from everstep.elastic.snapshots.allocated import allocated
 from everstep.elastic.snapshots.client import drop_older
-from everstep.elastic.snapshots.commits import MOST_SLOTS, SLOTS
+from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS
 from everstep.elastic.snapshots.host_memory import Slots
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.megatron_loop.base.assignment import Assignment
@@ -126,7 +126,7 @@ class SnapshotMemory:
 
     def fits_older(self) -> bool:
         """Return whether older snapshots fit too, and print a warning the first time they don't."""
-        missing = MOST_SLOTS - pinned_buffers.OF_PROCESS.count
+        missing = MAX_SLOTS - pinned_buffers.OF_PROCESS.count
         needed = missing * self._slot_bytes + self._save_bytes
         fits = not self._checks or host_memory.shortage(needed) is None
         if not (fits or self._has_warned):

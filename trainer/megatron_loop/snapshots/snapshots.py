@@ -30,7 +30,7 @@ from torch import Tensor
 
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.run_files.debug_log import debug_log
-from everstep.elastic.snapshots.checksums import MOST_INDEX_BYTES
+from everstep.elastic.snapshots.checksums import MAX_INDEX_BYTES
 from everstep.trainer.megatron_loop.base.host_copies import (
     HostCopies,
     current_stream,
@@ -416,7 +416,7 @@ def _encoded(values: dict[str, Any], tensors: dict[str, Tensor], *, read_back: b
     """
     file = io.BytesIO()
     torch.save((values, tensors), file)
-    if file.tell() > MOST_INDEX_BYTES // 2:
+    if file.tell() > MAX_INDEX_BYTES // 2:
         raise StateUnsupported(
             f"a rank has {file.tell():,} bytes of extra states and Python objects; keep large "
             "values in buffers, or in the tensors of a registered state"

@@ -19,7 +19,7 @@ from everstep.elastic.checkpoint.megatron_tracker import TRACKER, TRAIN_STATE, r
 
 WRITERS: Final = "everstep/writers.txt"
 """The plans that have begun a save, with the present one last."""
-MOST_WRITERS: Final = 100
+MAX_WRITERS: Final = 100
 _REPLACEMENT: Final = re.compile(rf"({TRACKER}|{TRAIN_STATE}|saves\.json)\.[0-9a-f]{{32}}\.partial")
 
 
@@ -40,7 +40,7 @@ class SaveWriter:
         """Try to replace all other writers. The caller must know that it has not been dropped."""
         path = Path(self.save, WRITERS)
         with suppress(OSError):
-            earlier = [name for name in self._names()[-MOST_WRITERS:] if name != self.name]
+            earlier = [name for name in self._names()[-MAX_WRITERS:] if name != self.name]
             path.parent.mkdir(parents=True, exist_ok=True)
             replace_tracker(path, "\n".join([*earlier, self.name, ""]).encode())
             # A rename that is already on its way then finds nothing to rename.

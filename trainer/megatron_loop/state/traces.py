@@ -26,7 +26,7 @@ PIECE: Final = SUMS * 131_071
 """The number of elements that are summed at a time. It is no multiple of any hidden size."""
 HUGE: Final = 1e10
 """A norm that no sound tensor has. It may overflow only on the healthy GPU that receives it."""
-LEAST_ERROR: Final = 0.25
+MIN_ERROR: Final = 0.25
 """The least relative error that blames a GPU. A smaller one may have grown from an unseen one."""
 
 
@@ -90,7 +90,7 @@ def first_difference(trace: Sequence[Pass], right: Sequence[Pass], tolerance: fl
     An error near the relative `tolerance` counts as foreign, since it may have grown on its way.
     """
     known = {each.id: each for each in right}
-    clear = max(LEAST_ERROR, CLEARLY * tolerance)
+    clear = max(MIN_ERROR, CLEARLY * tolerance)
     for start, each in _numbered(trace):
         if (other := known.get(each.id)) is None:
             continue

@@ -20,7 +20,7 @@ from everstep.trainer.megatron_loop.adapter.wrapping import Call, wrap
 from everstep.trainer.megatron_loop.warm_up.isolation import Isolation
 
 _BACKEND: Final = "everstep_local"
-_MOST_REMEMBERED_BYTES: Final = 1 << 20
+_MAX_REMEMBERED_BYTES: Final = 1 << 20
 
 
 class Peers:
@@ -60,7 +60,7 @@ class Peers:
 
     def broadcast_from_rank_0(self, tensor: Tensor) -> None:
         """Remember or repeat a broadcast to all ranks, such as whether there is training data."""
-        is_small = tensor.nbytes <= _MOST_REMEMBERED_BYTES
+        is_small = tensor.nbytes <= _MAX_REMEMBERED_BYTES
         if dist.get_rank() == 0:
             if is_small:
                 self._from_rank_0.append(tensor.data.to("cpu", copy=True))
@@ -71,7 +71,7 @@ class Peers:
 
     def send(self, tensor: Tensor) -> None:
         """Remember integers, because pipeline stages may tell each other their tensors' shapes."""
-        if not tensor.is_floating_point() and tensor.nbytes <= _MOST_REMEMBERED_BYTES:
+        if not tensor.is_floating_point() and tensor.nbytes <= _MAX_REMEMBERED_BYTES:
             self._integers[tensor.shape] = tensor.to("cpu", copy=True)
 
     def receive(self, tensor: Tensor) -> None:

@@ -16,7 +16,7 @@ from msgspec import structs
 
 from everstep.health.heartbeat import Heartbeat
 
-LEAST_CPU_SHARE: Final = 0.1
+MIN_CPU_SHARE: Final = 0.1
 """The smallest fraction of a core that a busy rank uses. Waiting for the GIL uses about 0.01."""
 PLACE: Final = "a call that holds Python's lock"
 
@@ -43,7 +43,7 @@ class StandIn:
 
         `cpu_seconds` is the CPU time that the rank has used since it started.
         """
-        is_busy = cpu_seconds - self._cpu_seconds >= LEAST_CPU_SHARE * (now - self._looked_at)
+        is_busy = cpu_seconds - self._cpu_seconds >= MIN_CPU_SHARE * (now - self._looked_at)
         self._looked_at = now
         self._cpu_seconds = cpu_seconds
         if self._heard is None or not is_busy:

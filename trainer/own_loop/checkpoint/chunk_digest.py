@@ -31,7 +31,7 @@ from everstep.ntp.uneven.model.windows import window_on
 
 Numbers = NDArray[np.uint64]
 
-LEAST_COLUMNS = 256
+MIN_COLUMNS = 256
 """The shortest row that is efficient to hash. In shorter rows, the overhead per row dominates."""
 
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
@@ -105,7 +105,7 @@ def _table(along: Sequence[Numbers], device: torch.device) -> Table:
     """
     rows, columns = np.ones(1, np.uint64), along[-1]
     for keys in reversed(along[:-1]):
-        if len(columns) < LEAST_COLUMNS:
+        if len(columns) < MIN_COLUMNS:
             columns = np.outer(keys, columns).ravel()
         else:
             rows = np.outer(keys, rows).ravel()

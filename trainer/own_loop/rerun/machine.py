@@ -36,7 +36,7 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.trainer.numerics.policy import remedy_for
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult, arbitrate
 
-MOST_RERUNS = 3
+MAX_RERUNS = 3
 """The most times that a step is rerun on the same GPUs, each time with a new suspect result, before
 other GPUs rerun it."""
 
@@ -268,7 +268,7 @@ class RerunMachine:
             return self._end(Next.COMMIT, status, Diagnosis.TRANSIENT, Remedy.REDO, reason)
         self._result, self._kind = result, anomaly
         self._reruns += 1
-        if self._reruns < MOST_RERUNS:
+        if self._reruns < MAX_RERUNS:
             return Ruling(Next.RUN_IN_PLACE, status)
         return self._ask_others()
 

@@ -26,7 +26,7 @@ from everstep.trainer.numerics.culprit import CLEARLY, FirstWrong, find_culprit
 from everstep.trainer.own_loop.rerun.machine import Finding, Next, RerunMachine, RerunState, Ruling
 from everstep.trainer.own_loop.rerun.results import LocalBatchResult, StepResult
 
-MOST_TOLERANCE = 0.01
+MAX_TOLERANCE = 0.01
 """The largest default of `rerun.tolerance`. It suffices for 16-bit floats, because the loss and the
 gradient norm average their rounding errors."""
 
@@ -58,7 +58,7 @@ class Reruns:
             else:
                 # Determinism statistics must describe the kernels that the job trains with.
                 self._switches_kernels = settings.mode == "validate_results"
-                settings = settings.model_copy(update={"tolerance": min(rounding, MOST_TOLERANCE)})
+                settings = settings.model_copy(update={"tolerance": min(rounding, MAX_TOLERANCE)})
         # Whether the current step is suspect, and whether its reruns are bitwise reproducible.
         self._is_suspect = self._are_exact = False
         size = plan.ep_group_size

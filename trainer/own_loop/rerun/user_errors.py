@@ -24,9 +24,9 @@ from everstep.elastic.protocol.topology import Member
 from everstep.ntp.layout.groups import Coordinate
 from everstep.trainer.own_loop.rerun.machine import Finding
 
-MOST_ROUNDS = 3
+MAX_ROUNDS = 3
 """The number of transient errors of user code in one step at which the job halts."""
-MOST_CALLBACK_ERRORS = 3
+MAX_CALLBACK_ERRORS = 3
 """The number of consecutive callback errors after which a worker is replaced, provided that the
 callback succeeds on another worker."""
 
@@ -107,7 +107,7 @@ def judge(
         reason = f"step {step} failed twice on the same workers, but not on others: {second.what}"
         suspects = tuple(member for coordinate, member in plan.placement if coordinate in twice)
         return _finding(Diagnosis.PERSISTENT, Remedy.FENCE, reason), suspects
-    if round_ >= MOST_ROUNDS:
+    if round_ >= MAX_ROUNDS:
         return _halt(f"step {step} failed {round_} times", first), ()
     reason = f"step {step} failed once, and will be run again: {first.what}"
     return _finding(Diagnosis.TRANSIENT, Remedy.REDO, reason), ()
@@ -131,7 +131,7 @@ def judge_callback(
         how = "again on another worker" if len(plan.placement) > 1 else "twice"
         return _halt(f"the callback of step {step} failed {how}", repeated), ()
     # Without another replica, the worker's state would be lost with it.
-    if in_a_row < MOST_CALLBACK_ERRORS or len(plan.rows) == 1:
+    if in_a_row < MAX_CALLBACK_ERRORS or len(plan.rows) == 1:
         return None
     reason = f"the callback failed on this worker in {in_a_row} steps in a row, but not on another"
     return _finding(Diagnosis.PERSISTENT, Remedy.FENCE, reason), (plan.placement[0].member,)

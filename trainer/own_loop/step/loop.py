@@ -109,7 +109,7 @@ class StepLoop:
         self._reports.count = 0
         self._faults.begin_step()
         current.sync.gather_parameters()
-        for round_ in range(1, user_errors.MOST_ROUNDS + 1):
+        for round_ in range(1, user_errors.MAX_ROUNDS + 1):
             try:
                 self._attempt(again=round_ > 1)
                 return

@@ -32,7 +32,7 @@ from everstep.trainer.own_loop.step.vote import Vote
 from everstep.trainer.process.gpu_metrics import gpus_of, peak_flops, peak_memory
 from everstep.trainer.script.own_loop.task import Task
 
-MOST_UNFINALIZED = 16
+MAX_UNFINALIZED = 16
 """The most checkpoints that may be waiting for their manifests. There are rarely more than two."""
 
 
@@ -198,7 +198,7 @@ class Training(LayoutSwitch):
         self._prepare_to_save()
         if self._has_loss_scale:
             self._saved_scales[checkpoint.step] = self.loss_scale.record
-            if len(self._saved_scales) > MOST_UNFINALIZED:
+            if len(self._saved_scales) > MAX_UNFINALIZED:
                 del self._saved_scales[min(self._saved_scales)]
         self._saver.save(checkpoint, tiers)
 

@@ -22,7 +22,7 @@ from everstep.trainer.own_loop.rerun.user_errors import Attempt, batch_groups
 from everstep.trainer.own_loop.step.train_state import TrainState
 from everstep.trainer.script.tracebacks import UserError, users_traceback
 
-MOST_CHARACTERS = 4000
+MAX_CHARACTERS = 4000
 """The longest reported description of an error. The worker's log has the whole traceback."""
 
 
@@ -138,6 +138,6 @@ def describe(failure: UserError) -> str:
     traceback.print_exception(failure.error)
     # A message may quote a whole record that is not valid Unicode. The sample is named at the end.
     text = users_traceback(failure.error).encode(errors="replace").decode()
-    if len(text) > MOST_CHARACTERS:
-        text = f"{text[: MOST_CHARACTERS // 2]} ... {text[-MOST_CHARACTERS // 2 :]}"
+    if len(text) > MAX_CHARACTERS:
+        text = f"{text[: MAX_CHARACTERS // 2]} ... {text[-MAX_CHARACTERS // 2 :]}"
     return f"{failure.what} raised:\n{text}"

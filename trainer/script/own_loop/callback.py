@@ -16,7 +16,7 @@ from everstep.elastic.run_files.output import STDOUT
 from everstep.health.formatting import duration
 from everstep.trainer.script.tracebacks import USER_ERRORS, UserError, is_device_error
 
-MOST_PRINTED_BYTES = 4096
+MAX_PRINTED_BYTES = 4096
 """The limit on the captured output of one call of the user's callback. The worker's log has the
 full output."""
 INTERRUPT = signal.SIGRTMIN
@@ -92,9 +92,9 @@ def _logged_since(start: int) -> str:
     try:
         with log.open("rb") as file:
             file.seek(start)
-            text = file.read(min(size, MOST_PRINTED_BYTES)).decode(errors="replace").rstrip()
+            text = file.read(min(size, MAX_PRINTED_BYTES)).decode(errors="replace").rstrip()
     except OSError:
         return ""
     text = text.lstrip("\0")  # A spool keeps only the end of a long output.
-    cut = size - MOST_PRINTED_BYTES
+    cut = size - MAX_PRINTED_BYTES
     return f"{text}\n({cut} more bytes are in {name_of(STDOUT)})" if cut > 0 else text

@@ -29,7 +29,7 @@ LOGS = ("log", "*.log", "journal.jsonl", "verify.json")
 
 # Even if every check fails, the file must stay small enough to attach.
 LOG_BYTES = 16_000
-MOST_LOGS = 40
+MAX_LOGS = 40
 
 
 def versions() -> dict[str, str | None]:
@@ -66,7 +66,7 @@ def logs(folder: Path, entries: Iterable[Path]) -> dict[str, str]:
     paths = [path for entry in entries for path in (entry, *entry.rglob("*"))]
     found: dict[str, str] = {}
     for path in sorted(paths, key=lambda path: (len(path.parts), path)):
-        if len(found) < MOST_LOGS and any(map(path.match, LOGS)):
+        if len(found) < MAX_LOGS and any(map(path.match, LOGS)):
             with suppress(OSError):
                 if text := log_tail(path, LOG_BYTES):
                     found[str(path.relative_to(folder))] = text

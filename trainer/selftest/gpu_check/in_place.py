@@ -23,7 +23,7 @@ from everstep.trainer.selftest.gpu_check.records import Records
 from everstep.trainer.selftest.gpu_check.session import Row, Session, measured, needs, promise
 
 STEPS_APART = 12
-MOST_GROWTH_MIB = 32
+MAX_GROWTH_MIB = 32
 """Less than the buffers of one communicator."""
 SHORT_WAITS = (
     launchers.NO_BURN_IN,
@@ -56,7 +56,7 @@ def repeated_aborts(session: Session) -> Iterator[Row]:
         yield needs("four GPUs to abort only some communicators", remedies.MORE_GPUS)
     _, *used = job.records.used_bytes(gpus - 1)
     growth = (used[-1] - max(used[:2])) / 2**20
-    yield promise("aborts return their GPU memory, growth in MiB", growth < MOST_GROWTH_MIB, growth)
+    yield promise("aborts return their GPU memory, growth in MiB", growth < MAX_GROWTH_MIB, growth)
 
 
 def other_rank_numbers(session: Session) -> Iterator[Row]:

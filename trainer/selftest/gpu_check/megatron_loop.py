@@ -27,11 +27,11 @@ from everstep.trainer.selftest.gpu_check.session import (
 from everstep.trainer.verify.report import Report, Result, Trial
 from everstep.trainer.verify.table import TITLES
 
-MOST_GPUS = 8
-MOST_EMULATED_GPUS = 2
+MAX_GPUS = 8
+MAX_EMULATED_GPUS = 2
 JOBS = 5
 """The most jobs that one `everstep verify` runs."""
-MOST_MEMORY = 1.01
+MAX_MEMORY = 1.01
 LARGE = """--num-layers 8 --hidden-size 1024 --num-attention-heads 16 --seq-length 1024
 --max-position-embeddings 1024 --vocab-size 8191"""
 """Flags of a model with 110 million parameters."""
@@ -78,7 +78,7 @@ def bfloat16(session: Session) -> Iterator[Row]:
     yield from _rows(report, Trial.NO_FAILURE, Trial.KILL, Trial.IN_PLACE)
     stock, ours = (row.peak_memory_bytes for row in report.rows[:2])
     if stock and ours:
-        yield promise("peak memory relative to torchrun", ours < MOST_MEMORY * stock, ours / stock)
+        yield promise("peak memory relative to torchrun", ours < MAX_MEMORY * stock, ours / stock)
     if report.costs:
         yield measured("torchrun: step time, ms", 1e3 * report.costs["step"])
         yield measured("torchrun: time to start, s", report.costs["restart"])
@@ -264,9 +264,7 @@ def _verify(session: Session, name: str, flags: str, shrinks_from: int = 0) -> R
     """Run `everstep verify`. It takes a GPU away only from a job on `shrinks_from` GPUs."""
     machine = session.machine
     folder = session.folder / f"megatron-{name}"
-    most, sizes = (
-        (MOST_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MOST_GPUS, LARGE)
-    )
+    most, sizes = (MAX_EMULATED_GPUS, launchers.TINY) if machine.is_emulated else (MAX_GPUS, LARGE)
     gpus = shrinks_from or min(len(machine.cards), most)
     options = [f"--run-dir={folder}", "--set=health.burn_in='off'"]
     if not shrinks_from:

@@ -15,8 +15,8 @@ from everstep.trainer.selftest.commands import RunError
 from everstep.trainer.selftest.ranks import RankMain, run_forked
 
 # The timeout of one program. Emulated GPUs may share two cores with each other and with tests.
-MOST_SECONDS = 180.0
-MOST_EMULATED_SECONDS = 600.0
+MAX_SECONDS = 180.0
+MAX_EMULATED_SECONDS = 600.0
 
 
 class CheckRefused(Exception):
@@ -107,7 +107,7 @@ class Session:
         left = self.deadline - time.monotonic()
         if left < 10:
             raise OutOfTimeError("No time is left for this check. Increase --seconds.")
-        each = MOST_EMULATED_SECONDS if self.machine.is_emulated else MOST_SECONDS
+        each = MAX_EMULATED_SECONDS if self.machine.is_emulated else MAX_SECONDS
         return min(left - 5, programs * each)
 
     def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:

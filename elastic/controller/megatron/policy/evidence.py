@@ -43,7 +43,7 @@ from everstep.health.error_causes import OF_PEER_MEMORY, OF_TIMEOUT, ErrorCause,
 from everstep.health.events import DeviceId, FaultKind
 from everstep.health.heartbeat import DEFAULT_TIMEOUT_SECONDS
 
-MOST_SUSPECTS: Final = 256
+MAX_SUSPECTS: Final = 256
 """An error on more GPUs than this points to none of them."""
 
 _PRECEDENCE: Final = (
@@ -172,7 +172,7 @@ class Evidence:
         if self.first is None:
             return None
         devices = self._devices[self.first.kind]
-        suspects = sorted(devices) if len(devices) <= MOST_SUSPECTS else []
+        suspects = sorted(devices) if len(devices) <= MAX_SUSPECTS else []
         return replace(self.first, devices=tuple(suspects))
 
     # Reports.

@@ -20,10 +20,10 @@ FEW_STEPS: Final = 10
 """An error that comes back within this many steps has not been overcome."""
 MEMORY_STEPS: Final = 100
 """The same for a smaller layout's lack of memory, which depends on fragmentation and samples."""
-MOST_FINDINGS: Final = 50
+MAX_FINDINGS: Final = 50
 """The stops for checks, reruns and skipped batches that do not count as fruitless. Each of these
 leads to another plan than the last, so more of them without a step would be a loop."""
-MOST_ATTEMPTS: Final = 2000
+MAX_ATTEMPTS: Final = 2000
 """The number of attempts that are kept, so that the record fits into one value of etcd."""
 
 OUTAGES: Final = (ErrorKind.STORAGE, ErrorKind.CONNECTION, ErrorKind.HANG)
@@ -172,7 +172,7 @@ class History:
         fruitless = self.stuck[1:] if self.stuck[0].has_trained else self.stuck
         findings = sum(attempt.error.kind is ErrorKind.HANDLED for attempt in fruitless)
         return (
-            len(fruitless) - min(findings, MOST_FINDINGS) > self.job.limits.max_fruitless_recoveries
+            len(fruitless) - min(findings, MAX_FINDINGS) > self.job.limits.max_fruitless_recoveries
         )
 
     @property
@@ -228,7 +228,7 @@ class History:
     def worth_keeping(self) -> tuple[Attempt, ...]:
         """Return the attempts that a later one may have to be compared with."""
         oldest = min(attempt.step for attempt in (self.latest, *self.alike)) - MEMORY_STEPS
-        return tuple(it for it in self.attempts[-MOST_ATTEMPTS:] if it.step >= oldest)
+        return tuple(it for it in self.attempts[-MAX_ATTEMPTS:] if it.step >= oldest)
 
     def describe(self, attempts: Sequence[Attempt]) -> str:
         """Describe attempts that end with the latest one, by the first that had its error."""

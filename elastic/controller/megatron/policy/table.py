@@ -37,7 +37,7 @@ from everstep.health.formatting import counted, duration
 DAY: Final = 24 * 3600.0
 GROWTH: Final = 4
 """The factor by which a ban is longer than the last one of its subject."""
-MOST_RECOVERIES: Final = 64
+MAX_RECOVERIES: Final = 64
 FIRST_PAUSE_SECONDS = 2.0
 LONGEST_PAUSE_SECONDS = 60.0
 SIZE_ATTEMPTS = 2
@@ -144,7 +144,7 @@ def _use_new_processes(case: Case) -> Decision | None:
         return None
     where = f"on {error.member.device}, " if error.member else ""
     ban = case.new_ban(Subject.IN_PLACE, f"{where}{error.text}")
-    recoveries = int(_grown(1, GROWTH, ban.times - 1, MOST_RECOVERIES))
+    recoveries = int(_grown(1, GROWTH, ban.times - 1, MAX_RECOVERIES))
     if error.kind is ErrorKind.STUCK_ABORT and ban.times == 1:
         recoveries = 0
     return _banning(replace(ban, until=None, recoveries=recoveries))
@@ -453,7 +453,7 @@ TABLE: Final = (
     Row(
         "A [recovery in place](in-place.md) failed, or a rank hung while it aborted NCCL.",
         f"Give all ranks new processes for one recovery, next time for {GROWTH}, and so on up to "
-        f"{MOST_RECOVERIES}. The first such hang replaces only that rank. Neither counts as a "
+        f"{MAX_RECOVERIES}. The first such hang replaces only that rank. Neither counts as a "
         "repeated error.",
         _use_new_processes,
     ),

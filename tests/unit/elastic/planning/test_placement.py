@@ -133,7 +133,7 @@ def test_a_search_that_is_cut_short_says_so(monkeypatch: pytest.MonkeyPatch) -> 
     lost = start(shape, per_node=4).without_places((0, 0, 1), (0, 1, 2), (1, 0, 1), (1, 1, 2))
     whole = plan_of(lost)
     assert whole.degrees() == ((3, 3), (3, 3), (4, 4)) and "cut short" not in whole.reason
-    monkeypatch.setattr(plan_choice, "MOST_TRIALS", 1)
+    monkeypatch.setattr(plan_choice, "MAX_TRIALS", 1)
     assert "the search for better TP degrees was cut short" in plan_of(lost).reason
 
 

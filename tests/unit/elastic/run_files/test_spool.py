@@ -47,7 +47,7 @@ def test_a_burst_is_copied_whole_and_its_memory_is_freed(tmp_path):
         assert flush_logs()
         until(lambda: os.fstat(spool.fileno()).st_blocks * 512 <= 3 * log_copier.KEPT_BYTES)
     assert log.read_bytes() == MEBIBYTE * 100
-    assert written > log_copier.MOST_STALLED_BYTES
+    assert written > log_copier.MAX_STALLED_BYTES
     log.unlink()
 
 
@@ -127,7 +127,7 @@ def test_output_continues_after_a_signal_to_the_copier(number):
 
 
 def test_the_newest_logs_of_exited_processes_wait_for_room(tmp_path):
-    logs = [tmp_path / f"{number}.log" for number in range(log_copier.MOST_ENDED + 1)]
+    logs = [tmp_path / f"{number}.log" for number in range(log_copier.MAX_ENDED + 1)]
     for log in logs:
         log.symlink_to("/dev/full")
         with os.fdopen(open_spool(log), "wb") as spool:

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from everstep.elastic.protocol.snapshots import SnapshotId
-from everstep.elastic.snapshots.commits import MOST_SLOTS, SLOTS, Commits
+from everstep.elastic.snapshots.commits import MAX_SLOTS, SLOTS, Commits
 from everstep.elastic.snapshots.held_shards import HeldShards, SlotId
 
 EVERY = 5
@@ -54,7 +54,7 @@ def test_a_snapshot_is_always_old_enough_despite_recoveries_and_a_slow_network()
     for generation in range(2, 300):
         oldest, *_, newest = held = node.fence(generation)
         assert newest.snapshot.step - oldest.snapshot.step >= EVERY
-        assert len(held) <= MOST_SLOTS + 1
+        assert len(held) <= MAX_SLOTS + 1
         node.keep(generation, newest.snapshot)
         first = newest.snapshot.step + 1
         steps = range(first, first + rng.randrange(20))

@@ -136,8 +136,8 @@ def test_huge_and_endless_files_are_refused(tmp_path: Path) -> None:
 
 
 def test_a_file_of_exactly_the_limit_is_read(tmp_path: Path) -> None:
-    (path := tmp_path / "file").write_bytes(b"x" * limits.MOST_FILE_BYTES)
-    assert len(read_limited(path)) == limits.MOST_FILE_BYTES
+    (path := tmp_path / "file").write_bytes(b"x" * limits.MAX_FILE_BYTES)
+    assert len(read_limited(path)) == limits.MAX_FILE_BYTES
 
 
 def test_a_long_run_of_spaces_is_searched_once(tmp_path: Path) -> None:
@@ -251,7 +251,7 @@ def test_a_deeply_nested_record_is_refused(tmp_path: Path) -> None:
 def test_a_record_that_is_too_large_is_refused(tmp_path: Path, name: str, content: str) -> None:
     before = csv.field_size_limit()
     with (
-        patch.multiple(readers, MOST_RECORD_BYTES=1000, MOST_JSON_VALUES=100),
+        patch.multiple(readers, MAX_RECORD_BYTES=1000, MAX_JSON_VALUES=100),
         pytest.raises(DataError, match=r"the limit of|field limit"),
     ):
         documents_of(tmp_path / name, content)
@@ -266,7 +266,7 @@ def test_a_line_that_is_too_long_takes_no_other_with_it(
     lines = [json.dumps({"text": "x" * length}) + "\n" for length in lengths]
     with (
         tempfile.TemporaryDirectory() as folder,
-        patch.multiple(readers, MOST_RECORD_BYTES=40, PIECE=7),
+        patch.multiple(readers, MAX_RECORD_BYTES=40, PIECE=7),
         patch("everstep.trainer.data.formats.InputFile.can_be_cut", is_cut),
     ):
         found = documents_of(Path(folder, "a.jsonl"), "".join(lines), cut)
@@ -301,8 +301,8 @@ def test_yaml_is_refused_exactly_if_its_expansion_is_beyond_a_limit(
 ) -> None:
     parts, text = list(parts_of(value)), yaml.safe_dump(value)
     most = {
-        "MOST_YAML_VALUES": len(parts) + spare_values,
-        "MOST_NESTING": max(parts) + spare_levels,
+        "MAX_YAML_VALUES": len(parts) + spare_values,
+        "MAX_NESTING": max(parts) + spare_levels,
     }
     with (
         patch.multiple(yaml_file, **most),
@@ -321,7 +321,7 @@ def test_json_is_refused_exactly_if_it_is_beyond_a_limit(
     value: Any, spare_values: int, spare_levels: int
 ) -> None:
     parts, text = list(parts_of(value)), json.dumps(value)
-    with patch.object(limits, "MOST_JSON_VALUES", len(parts) + spare_values):
+    with patch.object(limits, "MAX_JSON_VALUES", len(parts) + spare_values):
         if min(spare_values, spare_levels) >= 0:
             assert parse_json(text, max(parts) + spare_levels) == value
         else:
@@ -369,7 +369,7 @@ def test_any_value_in_a_config_json_gives_a_bounded_model_or_is_refused(
         except ConfigError as error:
             assert "model." in str(error)
         else:
-            assert model.num_layers <= limits.MOST_LAYERS
+            assert model.num_layers <= limits.MAX_LAYERS
             assert json.loads(json.dumps(model.megatron)).keys() == model.megatron.keys()
 
 
@@ -379,5 +379,5 @@ def test_the_documented_limits_are_those_of_the_code() -> None:
     for name, value in vars(limits).items():
         if name.endswith("_BYTES"):
             assert f" {value // limits.MIB} MiB" in section, name
-        elif name.startswith(("MOST_", "PIPE_")):
+        elif name.startswith(("MAX_", "PIPE_")):
             assert f" {value:,.0f}" in section, name

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from everstep.trainer.data.own_loop.blend import MOST_PARTS, Blend, whole_parts
+from everstep.trainer.data.own_loop.blend import MAX_PARTS, Blend, whole_parts
 
 
 @settings(max_examples=50, deadline=None)
@@ -34,9 +34,9 @@ def test_weights_are_taken_as_they_are_written() -> None:
 def test_unwieldy_weights_are_rounded() -> None:
     weights = [1234567.0, 7654321.0, 1111111.0]
     parts = whole_parts(weights)
-    assert sum(parts) == MOST_PARTS
+    assert sum(parts) == MAX_PARTS
     for part, weight in zip(parts, weights, strict=True):
-        assert part / MOST_PARTS == pytest.approx(weight / sum(weights), abs=1e-5)
+        assert part / MAX_PARTS == pytest.approx(weight / sum(weights), abs=1e-5)
 
 
 def test_a_weight_of_nothing_is_refused() -> None:

@@ -12,8 +12,8 @@ import pytest
 from typer.testing import CliRunner
 
 from everstep.trainer.cli.main import app
-from everstep.trainer.views.charts import MOST_POINTS, Point, Series, loss_chart
-from everstep.trainer.views.report import MOST_ROWS, report
+from everstep.trainer.views.charts import MAX_POINTS, Point, Series, loss_chart
+from everstep.trainer.views.report import MAX_ROWS, report
 from tests.run_settings import write_settings
 from tests.unit.elastic.run_files.scripted_run import Run
 from tests.unit.trainer.views.report_runs import NASTY, Entries, failure, plan, steps, write
@@ -79,16 +79,16 @@ def test_the_page_of_a_long_run_is_bounded(tmp_path: Path) -> None:
     write(tmp_path, journal, steps(20_000))
     page = report(tmp_path)
     assert len(page) < 2_000_000
-    assert page.count(" failed: ") == MOST_ROWS
+    assert page.count(" failed: ") == MAX_ROWS
 
 
-@pytest.mark.parametrize("number", [10, MOST_POINTS, 100_000])
+@pytest.mark.parametrize("number", [10, MAX_POINTS, 100_000])
 def test_thinning_keeps_extremes_and_what_is_near_a_failure(number: int) -> None:
     points = [Point(step, math.sin(step)) for step in range(number)]
     points[number // 2] = Point(number // 2, 50.0)
     kept = frozenset((7, 8, 9))
     found = losses(*points).thinned(kept)
-    assert len(found) <= MOST_POINTS + len(kept) + 2
+    assert len(found) <= MAX_POINTS + len(kept) + 2
     assert {points[0], points[-1], points[number // 2]} <= set(found)
     assert {point.step for point in found} >= kept
 

@@ -14,7 +14,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from everstep.trainer.config.run import MOST_STEPS
+from everstep.trainer.config.run import MAX_STEPS
 from everstep.trainer.megatron_loop.adapter import installation
 from everstep.trainer.megatron_loop.adapter.bridge import mimo_config
 from everstep.trainer.megatron_loop.adapter.container import SECTIONS, Fields
@@ -88,7 +88,7 @@ def final_flags(config: Any) -> Namespace:
     if not mimo_config.is_mimo(config):
         flags.world_size = int(os.environ["WORLD_SIZE"])
         if config.train.num_epochs is not None:
-            flags.train_iters = MOST_STEPS
+            flags.train_iters = MAX_STEPS
     return flags
 
 

@@ -18,7 +18,7 @@ from everstep.trainer.megatron_loop.adapter.in_place.limits import why_not_in_pl
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, globals_of, homes_of
 from everstep.trainer.megatron_loop.base.errors import CannotStay
 
-MOST_LEFT: Final = 0.01
+MAX_LEFT: Final = 0.01
 """The share of the peak memory that may stay allocated, for the workspaces of kernels."""
 _SHARED_WITH_PEERS: Final = {
     "megatron.core.transformer.moe.fused_a2a": ("_buffer", "_hybrid_ep_buffer"),
@@ -109,7 +109,7 @@ def release_memory() -> None:
     # A run that was interrupted as it began has no peak to speak of.
     _Peak.bytes = max(_Peak.bytes, torch.cuda.max_memory_allocated())
     # A destructor in C++ may have released objects that have cycles of their own.
-    while (left := torch.cuda.memory_allocated()) > MOST_LEFT * _Peak.bytes:
+    while (left := torch.cuda.memory_allocated()) > MAX_LEFT * _Peak.bytes:
         if not gc.collect():
             raise CannotStay(
                 f"{left / 2**20:,.1f} MiB of GPU memory could not be freed; look for a "

@@ -22,7 +22,7 @@ from everstep.trainer.script import snapshot
 _RESET: Final = frozenset({"megatron", "transformer_engine", "modelopt", "nvidia_resiliency_ext"})
 OF_KERNELS: Final = "megatron.core.tuning"
 """This package patches Triton once, and its choices belong to the kernels that are kept."""
-_MOST_WRAPPERS: Final = 8
+_MAX_WRAPPERS: Final = 8
 
 Globals = Mapping[str, Any]
 
@@ -121,7 +121,7 @@ def globals_of(value: object) -> dict[str, Any]:
 
 def homes_of(value: Any) -> Iterator[Globals]:
     """Yield the globals of the code that defines `value`, and then those of what it wraps."""
-    for _ in range(_MOST_WRAPPERS):
+    for _ in range(_MAX_WRAPPERS):
         # `isinstance` would ask proxies and deprecated objects for their class.
         kind = type(value)
         if kind is MethodType or kind is staticmethod or kind is classmethod:

@@ -12,8 +12,8 @@ from everstep.elastic.config.log_names import is_log_name
 Values: TypeAlias = dict[str, str]
 """Python literals by name. Unlike JSON, they tell a tuple from a list."""
 
-MOST_SHOWN = 5
-MOST_CHARACTERS = 120
+MAX_SHOWN = 5
+MAX_CHARACTERS = 120
 _VARYING: Final = re.compile(
     # The plan decides these,
     r"^((local|global|node|dp|data_parallel)_)?rank$|^(dp|data_parallel)$|(^|_)("
@@ -54,13 +54,13 @@ def is_path(name: str, literal: str) -> bool:
 def describe(names: Iterable[str], old: Values, new: Values) -> str:
     """Return a clause with the old and new values of `names`."""
     parts = [f"{name} is {_short(new[name])} instead of {_short(old[name])}" for name in names]
-    if len(parts) > MOST_SHOWN:
-        parts[MOST_SHOWN:] = [f"and {len(parts) - MOST_SHOWN} more differ"]
+    if len(parts) > MAX_SHOWN:
+        parts[MAX_SHOWN:] = [f"and {len(parts) - MAX_SHOWN} more differ"]
     return ", ".join(parts)
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= MOST_CHARACTERS else f"{text[:MOST_CHARACTERS]}..."
+    return text if len(text) <= MAX_CHARACTERS else f"{text[:MAX_CHARACTERS]}..."
 
 
 def _is_plain(value: object) -> bool:

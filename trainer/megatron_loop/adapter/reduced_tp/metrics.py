@@ -21,7 +21,7 @@ from everstep.ntp.padded.guest_link import Held
 from everstep.ntp.padded.guest_routes import Block
 from everstep.trainer.megatron_loop.base.errors import GuestUnfit
 
-MOST_REPORTED: Final = 256
+MAX_REPORTED: Final = 256
 """The maximum number of values that a loss function may report."""
 
 Reports = list[dict[str, Tensor]]
@@ -82,7 +82,7 @@ class Sums:
         self._routers = routers.values()
         self._gives_losses = _speaks(spans_stages)
         sizes = {name: router.local_tokens_per_expert.numel() for name, router in routers.items()}
-        self._all, parts = _vectors({"tokens and losses": 3 + 2 * MOST_REPORTED, **sizes})
+        self._all, parts = _vectors({"tokens and losses": 3 + 2 * MAX_REPORTED, **sizes})
         self._losses = parts[0]
         self._experts = parts[1:]
         tokens, self._lengths, reported = self._losses.values.tensor_split([1, 3])
@@ -160,8 +160,8 @@ class Sums:
         names = sorted(reports[0]) if reports else []
         if "_samples_seen" in names:
             raise GuestUnfit("the loss function counts the samples of a step, in _samples_seen")
-        if len(names) > MOST_REPORTED:
-            raise GuestUnfit(f"the loss function reports more than {MOST_REPORTED} values")
+        if len(names) > MAX_REPORTED:
+            raise GuestUnfit(f"the loss function reports more than {MAX_REPORTED} values")
         return list(zip(names, self._reported, strict=False))
 
 

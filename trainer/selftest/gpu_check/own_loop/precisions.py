@@ -25,7 +25,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.own_loop.metadata import model_metadata
 from everstep.trainer.model.own_loop.provider import definition_of
 from everstep.trainer.model.own_loop.request import request_of
-from everstep.trainer.own_loop.rerun.runtime import MOST_TOLERANCE
+from everstep.trainer.own_loop.rerun.runtime import MAX_TOLERANCE
 from everstep.trainer.own_loop.step.device import take_device
 from everstep.trainer.own_loop.step.initial_weights import initialize
 from everstep.trainer.own_loop.step.layout_switch import model_numerics
@@ -80,7 +80,7 @@ def uneven(session: Session, *, fp8: bool, fast: bool = False, dropout: str = ""
     again = "a deterministic rerun is bitwise identical" + ", with cached FP8 weights" * fp8
     yield promise(again, repeated == 0)
     yield promise(
-        "the default kernels are within the rerun tolerance", noise <= MOST_TOLERANCE, noise
+        "the default kernels are within the rerun tolerance", noise <= MAX_TOLERANCE, noise
     )
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from megatron_cluster import Cluster
 from megatron_stage import shape_of
 
-from everstep.elastic.planning.megatron.module_choice import MOST_PASSES, smallest_job
+from everstep.elastic.planning.megatron.module_choice import MAX_PASSES, smallest_job
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
 from everstep.elastic.planning.module_grids import LANGUAGE, Bridge, ModuleGrid, replicas_in
 from everstep.elastic.planning.straggler_mitigation import kinds_of_work
@@ -116,7 +116,7 @@ def test_any_plan_has_whole_replicas_that_the_bridge_accepts(
             assert len({rank in plan.rows for rank in module.ranks_of(replica)}) == 1
     bridge = Bridge(encoders, languages, *replicas_in(shape.megatron.modules, plan.rows))
     assert bridge.is_accepted
-    assert bridge.most_passes <= MOST_PASSES
+    assert bridge.most_passes <= MAX_PASSES
     assert not MegatronPlanner(shape).newcomers(cluster.situation(*lost), plan)
     assert len(cluster.plan().rows) == shape.replicas
 

@@ -14,7 +14,7 @@ from everstep.elastic.protocol.plan import PendingRerun
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.own_loop.rerun.machine import (
-    MOST_RERUNS,
+    MAX_RERUNS,
     Next,
     RerunMachine,
     RerunState,
@@ -84,7 +84,7 @@ def test_a_device_that_errs_in_another_way_each_time_does_not_keep_the_step_fore
         runs += 1
         steps.begin()
         ruling = steps.judge(StepResult((2.0, 50.0 + runs), 26.0, 9.0), AnomalyKind.SPIKE)
-    assert (ruling.next, runs) == (Next.RUN_ELSEWHERE, 1 + MOST_RERUNS)
+    assert (ruling.next, runs) == (Next.RUN_ELSEWHERE, 1 + MAX_RERUNS)
 
 
 @pytest.mark.parametrize("wrong", [BAD, LARGE])

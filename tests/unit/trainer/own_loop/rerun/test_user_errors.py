@@ -5,7 +5,7 @@ from stage import running
 
 from everstep.elastic.protocol.anomalies import Remedy
 from everstep.ntp.layout.groups import Coordinate
-from everstep.trainer.own_loop.rerun.user_errors import MOST_ROUNDS, Attempt, judge, judge_callback
+from everstep.trainer.own_loop.rerun.user_errors import MAX_ROUNDS, Attempt, judge, judge_callback
 
 
 def ranks(*replicas, stages=(0, 1), slots=(0, 1)):
@@ -60,7 +60,7 @@ def test_two_attempts(replicas, first, second, remedy):
 
 
 def test_a_step_is_not_repeated_for_ever():
-    finding, _ = judge(plan_of(2), 5, unreadable(0), Attempt(), MOST_ROUNDS)
+    finding, _ = judge(plan_of(2), 5, unreadable(0), Attempt(), MAX_ROUNDS)
     assert finding.remedy is Remedy.HALT
     assert finding.reason.startswith("step 5 failed 3 times") and finding.reason.endswith("Skip it")
 
