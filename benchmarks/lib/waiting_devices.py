@@ -56,8 +56,8 @@ def _worker(connection: Connection, spec: WorkerSpec) -> None:
 
     batch_of = StepData.batch
 
-    def waiting(data: StepData, current: Any, *arguments: Any) -> Any:
-        batch = batch_of(data, current, *arguments)
+    def waiting(data: StepData, current: Any, *args: Any) -> Any:
+        batch = batch_of(data, current, *args)
         time.sleep(SAMPLE_SECONDS * sum(batch.sizes) / current.state.layout.degree)
         return batch
 

@@ -65,12 +65,12 @@ def check_dry_runs(cases: list[Case], checkout: Path, loop: str) -> bool:
     return WRONGLY_REFUSED not in totals
 
 
-def _in_subprocess(check: Callable[..., bool], *arguments: object) -> bool:
+def _in_subprocess(check: Callable[..., bool], *args: object) -> bool:
     """Run `check` in a subprocess. Dry runs import Megatron and hide the GPUs, which training
     needs.
     """
     with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
-        return process.submit(check, *arguments).result()
+        return process.submit(check, *args).result()
 
 
 def main() -> int:

@@ -102,8 +102,8 @@ def _stock_refusal(case: Case, checkout: Path) -> str:
 
     validate = arguments.validate_args
 
-    def validate_and_end(*given: Any) -> None:
-        validate(*given)
+    def validate_and_end(*args: Any) -> None:
+        validate(*args)
         raise Accepted
 
     script = checkout / case.script

@@ -127,7 +127,7 @@ def _use_fused_kernels() -> None:
 
     clip_grads.l2_norm_impl, clip_grads.multi_tensor_scale_impl = norm, scale
     plain = torch.optim.AdamW.__init__
-    torch.optim.AdamW.__init__ = lambda *given, **named: plain(*given, **named | {"fused": True})  # type: ignore[method-assign]
+    torch.optim.AdamW.__init__ = lambda *args, **kwargs: plain(*args, **kwargs | {"fused": True})  # type: ignore[method-assign]
 
 
 def _build(job: Job, device: torch.device) -> tuple[Any, Any]:

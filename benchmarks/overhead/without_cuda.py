@@ -34,4 +34,4 @@ def install() -> None:
 
 
 def _on_cpu(make: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
-    return lambda *given, **named: make(*given, **named | {"device": CPU})
+    return lambda *args, **kwargs: make(*args, **kwargs | {"device": CPU})

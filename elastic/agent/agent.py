@@ -622,9 +622,9 @@ class _Life:
         if not task.cancelled():
             self._call(task.result)
 
-    def _call(self, callback: Callable[..., None], *arguments: object) -> None:
+    def _call(self, callback: Callable[..., None], *args: object) -> None:
         try:
-            callback(*arguments)
+            callback(*args)
         except Exception as error:
             if not self._end.done():
                 self._end.set_exception(error)

@@ -62,7 +62,7 @@ class Child:
     """
 
     def __init__(
-        self, connection: Connection, main: Callable[..., None], output: int, *arguments: Any
+        self, connection: Connection, main: Callable[..., None], output: int, *args: Any
     ) -> None:
         self.connection = connection
         self.pid: int = connection.recv()
@@ -70,7 +70,7 @@ class Child:
         # If the process has already exited, its sentinel reveals that.
         with contextlib.suppress(OSError):
             send_output(connection, output)
-            connection.send((main, arguments))
+            connection.send((main, args))
 
     def kill(self) -> None:
         """Send SIGKILL to the process and to its process group, which may not exist yet."""
@@ -197,7 +197,7 @@ class ForkServer:
             self._request(FORK, theirs.fileno())
         return ours
 
-    def start_early(self, main: Callable[..., None], *arguments: Any) -> Connection:
+    def start_early(self, main: Callable[..., None], *args: Any) -> Connection:
         """Do what `fork` does, but have the process run `main` first, with its output in memory.
 
         `main` must call `fork_server.serve` to become a `Child`.
@@ -206,7 +206,7 @@ class ForkServer:
         with os.fdopen(memfd_create("early"), "wb") as output, contextlib.suppress(OSError):
             fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
             send_output(connection, output.fileno())
-            connection.send((main, arguments))
+            connection.send((main, args))
         return connection
 
     def discard_early_workers(self) -> None:
@@ -214,13 +214,13 @@ class ForkServer:
         while self.early_workers:
             discard(self.early_workers.popitem()[1])
 
-    def start(self, main: Callable[..., None], log: Path, *arguments: Any) -> Child:
+    def start(self, main: Callable[..., None], log: Path, *args: Any) -> Child:
         """Fork a process that runs `main`, and wait until that process exists.
 
         The first call also waits for the fork server to import its preloaded modules.
         """
         with os.fdopen(open_log(log), "wb") as output:
-            return Child(self.fork(), main, output.fileno(), *arguments)
+            return Child(self.fork(), main, output.fileno(), *args)
 
     def kill(self) -> None:
         """Kill the fork server if it is still running."""
@@ -286,14 +286,14 @@ class Spawner:
         return self._server.fork()
 
     def begin(
-        self, connection: Connection, main: Callable[..., None], output: int, *arguments: Any
+        self, connection: Connection, main: Callable[..., None], output: int, *args: Any
     ) -> Child:
         """Run `main` in a process that the fork server has just forked.
 
         `connection` is the connection to that process, as returned by `fork`. It must already be
         readable.
         """
-        return Child(connection, main, output, *arguments)
+        return Child(connection, main, output, *args)
 
     def replace_server(self) -> None:
         """Kill an unresponsive fork server, so that a new one is started."""

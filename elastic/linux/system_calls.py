@@ -58,9 +58,9 @@ def adopt_orphans() -> None:
     call("prctl", PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
 
-def call(function: str, *arguments: int | bytes) -> int:
+def call(function: str, *args: int | bytes) -> int:
     """Call a function of the C library, and raise OSError if it returns a negative result."""
-    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments)
+    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*args)
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, f"{function}: {os.strerror(number)}")

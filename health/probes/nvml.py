@@ -136,7 +136,7 @@ class Nvml:
         found = (device for device, known in self.devices.items() if _address(known) == address)
         return next(found, None)
 
-    def optional(self, name: str, *arguments: Any) -> Any:
+    def optional(self, name: str, *args: Any) -> Any:
         """Return the result of an NVML call, or None if it is unsupported or denied."""
         api = self.api
         absent = (
@@ -148,7 +148,7 @@ class Nvml:
         )
         try:
             if hasattr(api, name):
-                return getattr(api, name)(*arguments)
+                return getattr(api, name)(*args)
         except api.NVMLError as error:
             if error.value == api.NVML_ERROR_NO_PERMISSION:
                 self.denied.add(name)

@@ -45,7 +45,7 @@ class _Placeholder:
             raise AttributeError(name)
         return self
 
-    def __call__(self, *_arguments: Any, **_options: Any) -> Self:
+    def __call__(self, *_args: Any, **_kwargs: Any) -> Self:
         return self
 
     def __getitem__(self, _grid: Any) -> NoReturn:
@@ -54,8 +54,8 @@ class _Placeholder:
         )
 
 
-def _import(name: str, *arguments: Any) -> Any:
-    return _Placeholder() if name.partition(".")[0] == "triton" else __import__(name, *arguments)
+def _import(name: str, *args: Any) -> Any:
+    return _Placeholder() if name.partition(".")[0] == "triton" else __import__(name, *args)
 
 
 class _Loader(SourceFileLoader):

@@ -83,9 +83,9 @@ def _run_operator(function, given, named, outputs, random):
             kept.copy_(new)
 
 
-def _launch_or_record(communicator, operations, **how):
+def _launch_or_record(communicator, operations, **kwargs):
     if not _open:
-        return _launch(communicator, operations, **how)
+        return _launch(communicator, operations, **kwargs)
     with _disable_current_modes():
         _open[0].add_collective(communicator, operations)
     return torch.cuda.current_stream()

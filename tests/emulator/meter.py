@@ -122,7 +122,7 @@ class Meter:
     def _wrap(self, owner, name, wrapper):
         plain = getattr(owner, name)
         self._replaced.append((owner, name, plain))
-        setattr(owner, name, lambda *given, **named: wrapper(plain, *given, **named))
+        setattr(owner, name, lambda *args, **kwargs: wrapper(plain, *args, **kwargs))
 
     def _observe(self, name, stream, tick, writes, size):
         name = name.decode()
@@ -145,8 +145,8 @@ class Meter:
             message = self._undecided.pop()
             message.is_overlapped = not library.waits_for(stream, message.stream, message.tick)
 
-    def _send(self, launch, communicator, operations, **named):
-        stream = launch(communicator, operations, **named)
+    def _send(self, launch, communicator, operations, **kwargs):
+        stream = launch(communicator, operations, **kwargs)
         site, is_in_passes = self._site()
         if self._is_counting and not is_in_passes:
             size = sum(_bytes_sent(each, communicator.rank) for each in operations)
@@ -155,19 +155,19 @@ class Meter:
             self._undecided.append(message)
         return stream
 
-    def _norm(self, norm, tensor, *given, **named):
+    def _norm(self, norm, tensor, *args, **kwargs):
         """A norm in a wider type first converts its input, which the emulator does not see."""
-        result = norm(tensor, *given, **named)
+        result = norm(tensor, *args, **kwargs)
         site, is_in_passes = self._site()
         is_converted = tensor.is_cuda and result.itemsize > tensor.itemsize
         if self._is_counting and is_converted and not is_in_passes:
             self._conversions[f"{site} conversion"] += 2 * tensor.numel() * result.itemsize
         return result
 
-    def _as_one_launch(self, function, *given, **named):
+    def _as_one_launch(self, function, *args, **kwargs):
         self._local.call = object()
         try:
-            return function(*given, **named)
+            return function(*args, **kwargs)
         finally:
             self._local.call = None
 

@@ -12,14 +12,14 @@ from megatron.training.global_vars import get_train_state
 NODE = os.environ["NODE"]
 
 
-def forward(model, *given, plain=GPTModel.forward, **named):
+def forward(model, *args, plain=GPTModel.forward, **kwargs):
     step = get_train_state().iteration
     if Path("talk").exists():
         print(f"node {NODE} is in step {step}", flush=True)
     with Path(f"ticks{NODE}").open("a") as file:
         print(os.getpid(), step, torch.distributed.get_rank(), file=file)
     time.sleep(0.5)
-    return plain(model, *given, **named)
+    return plain(model, *args, **kwargs)
 
 
 GPTModel.forward = forward

@@ -152,9 +152,9 @@ def _build_operators(wheels, folder):
     _compile(folder / "operators.so", *headers, OPERATORS, *libraries)
 
 
-def _compile(library, *arguments):
+def _compile(library, *args):
     flags = "-std=gnu++20", "-shared", "-fPIC", f"-Wl,-soname,{library.name}"
-    _run(*find_compiler(), *flags, *arguments, "-o", library)
+    _run(*find_compiler(), *flags, *args, "-o", library)
 
 
 def _run(*command):

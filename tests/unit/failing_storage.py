@@ -18,12 +18,12 @@ def failing_reads(suffix, times=math.inf):
     """Opening a file whose name ends with `suffix` fails so many times."""
     real = io.open
 
-    def failing(file, *given, **named):
+    def failing(file, *args, **kwargs):
         nonlocal times
         if times and str(file).endswith(suffix):
             times -= 1
             raise io_error(file)
-        return real(file, *given, **named)
+        return real(file, *args, **kwargs)
 
     with patch.object(io, "open", failing), patch.object(builtins, "open", failing):
         yield

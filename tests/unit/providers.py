@@ -27,8 +27,8 @@ def unlike_layers():
 
 
 class FrozenLayer(TransformerLayer):
-    def __init__(self, *arguments, **named):
-        super().__init__(*arguments, **named)
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
         self.requires_grad_(False)
 
 
@@ -68,8 +68,8 @@ def bridged():
 
 def _with(change):
     class Changed(Mixer):
-        def __init__(self, config, **named):
-            super().__init__(config, **named)
+        def __init__(self, config, **kwargs):
+            super().__init__(config, **kwargs)
             change(self, config)
 
     config, layers, axes = provider()
@@ -170,8 +170,8 @@ def own_core():
 
 
 class Dropping(Mixer):
-    def __init__(self, config, **named):
-        super().__init__(config, **named)
+    def __init__(self, config, **kwargs):
+        super().__init__(config, **kwargs)
         self.dropout = torch.nn.Dropout(config.hidden_dropout)
 
 

@@ -60,8 +60,8 @@ GROUPS: Final = {
 class GroupedCommands(TyperGroup):
     """The `everstep` program, with its commands ordered and summarized as in `GROUPS`."""
 
-    def __init__(self, *, commands: dict[str, TyperCommand | TyperGroup], **others: Any) -> None:
-        super().__init__(**others)
+    def __init__(self, *, commands: dict[str, TyperCommand | TyperGroup], **kwargs: Any) -> None:
+        super().__init__(**kwargs)
         for title, summaries in GROUPS.items():
             for name, summary in summaries.items():
                 command = commands[name]

@@ -63,13 +63,13 @@ def mamba_split_conv1d_scan_combined(
     headdim: int | None,
     ngroups: int,
     seq_idx: Tensor | None = None,
-    **named: Any,
+    **kwargs: Any,
 ) -> Tensor:
     """Mamba-2 in its quadratic form (Dao and Gu 2024), with the gate and without the norm."""
     assert seq_idx is None, "The emulator's Mamba takes no packed sequences."
     heads = len(rates)
     length = zxbcdt.shape[1]
-    skip = named["D"]
+    skip = kwargs["D"]
     inner = heads * (headdim or skip.shape[1])
     z, xbc, dt = zxbcdt.split([inner, len(weight), heads], -1)
     xbc = _convolved(xbc, weight, bias)
@@ -128,11 +128,11 @@ def l2norm(x: Tensor, dim: int = -1, eps: float = 1e-6) -> Tensor:
     return (x * (x.float().square().sum(dim, keepdim=True) + eps).rsqrt()).to(x.dtype)
 
 
-def chunk_gated_delta_rule(*given: Any, **named: Any) -> Any:
+def chunk_gated_delta_rule(*args: Any, **kwargs: Any) -> Any:
     """Megatron has this one in plain torch, for its deterministic mode."""
     from megatron.core.ssm.gated_delta_net import torch_chunk_gated_delta_rule
 
-    return torch_chunk_gated_delta_rule(*given, **named)
+    return torch_chunk_gated_delta_rule(*args, **kwargs)
 
 
 def mamba_chunk_scan_combined(*_: object, **__: object) -> None:

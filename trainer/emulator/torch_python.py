@@ -75,9 +75,9 @@ def _align_grouped_mm() -> None:
     """torch asks for this alignment on every device but the CPU, whose kernel runs here."""
     unchecked = torch._grouped_mm
 
-    def grouped_mm(left: Tensor, right: Tensor, *others: Any, **named: Any) -> Tensor:
+    def grouped_mm(left: Tensor, right: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if any(each.is_cuda and each.data_ptr() % ALIGNMENT for each in (left, right)):
             raise RuntimeError(f"expected data_ptr to be aligned to {ALIGNMENT} bytes")
-        return unchecked(left, right, *others, **named)
+        return unchecked(left, right, *args, **kwargs)
 
     vars(torch).update(_grouped_mm=grouped_mm)

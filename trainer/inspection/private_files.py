@@ -116,14 +116,16 @@ class PrivateFiles:
             with suppress(OSError):
                 path.unlink()
 
-    def change(self, plain: Plain, path: Any, *given: Any, **named: Any) -> Any:
+    def change(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
         """Call a function that changes or creates the file `path`."""
         if not isinstance(path, str | bytes | os.PathLike):
-            return plain(path, *given, **named)
-        seen = self._resolve(path, named.get("dir_fd"), follows=named.get("follow_symlinks", True))
+            return plain(path, *args, **kwargs)
+        seen = self._resolve(
+            path, kwargs.get("dir_fd"), follows=kwargs.get("follow_symlinks", True)
+        )
         if self._place(seen).is_dir() and not self._may_change(seen):
             return None
-        return plain(str(self._writable(seen)), *given, **named)
+        return plain(str(self._writable(seen)), *args, **kwargs)
 
     def may_have_caused(self, error: str) -> bool:
         """Return whether a script may have failed because only Python sees its new files."""
@@ -210,34 +212,36 @@ class PrivateFiles:
                 os.truncate(copy, size)
         return self._place(seen)
 
-    def _look(self, plain: Plain, path: Any, *given: Any, **named: Any) -> Any:
-        follows = named.get("follow_symlinks", True)
-        return plain(self._for_reading(path, named.get("dir_fd"), follows=follows), *given, **named)
+    def _look(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
+        follows = kwargs.get("follow_symlinks", True)
+        return plain(
+            self._for_reading(path, kwargs.get("dir_fd"), follows=follows), *args, **kwargs
+        )
 
     def _look_at_link(self, plain: Plain, path: Any, *, dir_fd: int | None = None) -> Any:
         return plain(self._for_reading(path, dir_fd, follows=False), dir_fd=dir_fd)
 
-    def _open(self, plain: Plain, path: Any, flags: int, *given: Any, **named: Any) -> Any:
+    def _open(self, plain: Plain, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
         if not flags & WRITING:
-            return self._look(plain, path, flags, *given, **named)
+            return self._look(plain, path, flags, *args, **kwargs)
         if flags & os.O_EXCL and flags & os.O_CREAT:
-            return self._create(plain, path, flags, *given, **named)
-        seen = self._resolve(path, named.get("dir_fd"))
+            return self._create(plain, path, flags, *args, **kwargs)
+        seen = self._resolve(path, kwargs.get("dir_fd"))
         place = self._writable(seen, keeps_content=not flags & os.O_TRUNC)
-        return plain(place, flags, *given, **named)
+        return plain(place, flags, *args, **kwargs)
 
-    def _create(self, plain: Plain, path: Any, *given: Any, **named: Any) -> Any:
-        seen = self._resolve(path, named.pop("dir_fd", None), follows=False)
+    def _create(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
+        seen = self._resolve(path, kwargs.pop("dir_fd", None), follows=False)
         if os.path.lexists(self._place(seen)):
             raise _error(errno.EEXIST, path)
-        return plain(self._writable(seen), *given, **named)
+        return plain(self._writable(seen), *args, **kwargs)
 
-    def _link(self, plain: Plain, source: Any, path: Any, *_: Any, **named: Any) -> None:
+    def _link(self, plain: Plain, source: Any, path: Any, *_: Any, **kwargs: Any) -> None:
         if plain.__name__ == "link":
             # Writing to a hard link would change the real file.
             plain = os.symlink
-            source = self._place(self._resolve(source, named.get("src_dir_fd")))
-        folder = named.get("dir_fd", named.get("dst_dir_fd"))
+            source = self._place(self._resolve(source, kwargs.get("src_dir_fd")))
+        folder = kwargs.get("dir_fd", kwargs.get("dst_dir_fd"))
         self._create(partial(plain, source), path, dir_fd=folder)
 
     def _remove(self, plain: Plain, path: Any, *, dir_fd: int | None = None) -> None:
@@ -251,13 +255,13 @@ class PrivateFiles:
         else:
             self._delete(seen, plain)
 
-    def _remove_tree(self, plain: Plain, path: Any, *given: Any, **named: Any) -> None:
-        seen = self._resolve(path, named.pop("dir_fd", None), follows=False)
+    def _remove_tree(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> None:
+        seen = self._resolve(path, kwargs.pop("dir_fd", None), follows=False)
         if (place := self._place(seen)).is_dir() and not place.is_symlink():
-            self._delete(seen, lambda it: plain(it, *given, **named))
+            self._delete(seen, lambda it: plain(it, *args, **kwargs))
         else:
             # This raises, ignores or reports an error, whichever the caller wants.
-            plain(self._new_place(), *given, **named)
+            plain(self._new_place(), *args, **kwargs)
 
     def _delete(self, seen: Path, delete: Plain) -> None:
         if self._may_change(seen):
@@ -270,9 +274,9 @@ class PrivateFiles:
         inside = [path for path in [*self._places] if seen in path.parents]
         return {path.relative_to(seen): self._places.pop(path) for path in inside}
 
-    def _rename(self, plain: Plain, source: Any, target: Any, **named: Any) -> None:
-        old = self._resolve(source, named.get("src_dir_fd"), follows=False)
-        new = self._resolve(target, named.get("dst_dir_fd"), follows=False)
+    def _rename(self, plain: Plain, source: Any, target: Any, **kwargs: Any) -> None:
+        old = self._resolve(source, kwargs.get("src_dir_fd"), follows=False)
+        new = self._resolve(target, kwargs.get("dst_dir_fd"), follows=False)
         (place := self._place(old)).lstat()
         if not os.path.lexists(self._place(new)):
             self._writable(new)
@@ -315,16 +319,16 @@ def intercept(owner: object, name: str, handler: Plain) -> None:
     """Pass a function and the arguments of each call to `handler`, which sees the real files."""
     plain = getattr(owner, name)
 
-    def call(*given: Any, **named: Any) -> Any:
+    def call(*args: Any, **kwargs: Any) -> Any:
         if _thread.sees_real_files:
-            return plain(*given, **named)
-        given += tuple(named.pop(it) for it in _PATH_PARAMETERS if it in named)
+            return plain(*args, **kwargs)
+        args += tuple(kwargs.pop(it) for it in _PATH_PARAMETERS if it in kwargs)
         _thread.sees_real_files = True
         try:
-            return handler(plain, *given, **named)
+            return handler(plain, *args, **kwargs)
         except OSError as error:
-            if error.filename and given:
-                error.filename = str(given[0])
+            if error.filename and args:
+                error.filename = str(args[0])
             raise
         finally:
             _thread.sees_real_files = False
@@ -341,8 +345,8 @@ class _Function:
 
     call: Plain
 
-    def __call__(self, /, *given: Any, **named: Any) -> Any:
-        return self.call(*given, **named)
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self.call(*args, **kwargs)
 
 
 @dataclass(frozen=True)
@@ -389,10 +393,10 @@ class _Scan(Iterator[_Entry]):
     __exit__ = close
 
 
-def _open_file(plain: Plain, *given: Any, **named: Any) -> Any:
+def _open_file(plain: Plain, *args: Any, **kwargs: Any) -> Any:
     # The opener is the eighth parameter.
-    opener = (given[7] if given[7:] else named.get("opener")) or partial(os.open, mode=0o666)
-    return plain(*given[:7], **named | {"opener": opener})
+    opener = (args[7] if args[7:] else kwargs.get("opener")) or partial(os.open, mode=0o666)
+    return plain(*args[:7], **kwargs | {"opener": opener})
 
 
 def _check_writable(folder: Path) -> None:

@@ -24,13 +24,13 @@ def install(scratch: Path, is_exempt: Callable[[], bool]) -> None:
     plain = subprocess.Popen.__init__
     rules = landlock.ruleset([scratch])
 
-    def start(program: subprocess.Popen[Any], *given: Any, **named: Any) -> None:
+    def start(program: subprocess.Popen[Any], *args: Any, **kwargs: Any) -> None:
         if is_exempt():
-            plain(program, *given, **named)
+            plain(program, *args, **kwargs)
             return
-        named["preexec_fn"] = partial(_prepare, rules, named.get("preexec_fn"))
-        named["env"] = {**(named.get("env") or os.environ), "TMPDIR": str(scratch)}
-        plain(program, *given, **named)
+        kwargs["preexec_fn"] = partial(_prepare, rules, kwargs.get("preexec_fn"))
+        kwargs["env"] = {**(kwargs.get("env") or os.environ), "TMPDIR": str(scratch)}
+        plain(program, *args, **kwargs)
         _started.append(program)
 
     def system(command: Any) -> int:

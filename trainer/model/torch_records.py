@@ -19,7 +19,7 @@ class _Inert:
     """A stand-in for any pickled class. It keeps the object's attributes and drops everything
     else."""
 
-    def __init__(self, *_given: object) -> None:
+    def __init__(self, *_args: object) -> None:
         pass
 
     __setitem__ = append = __init__

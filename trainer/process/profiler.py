@@ -120,10 +120,10 @@ class Profiler:
         original = getattr(owner, name)
         training = threading.get_ident()
 
-        def yielding(*given: Any, **named: Any) -> Any:
+        def yielding(*args: Any, **kwargs: Any) -> Any:
             if threading.get_ident() == training:
                 self._give_up(OTHER_PROFILER)
-            return original(*given, **named)
+            return original(*args, **kwargs)
 
         self._guards.enter_context(patch.object(owner, name, yielding))
 
@@ -181,8 +181,8 @@ class Profiler:
                     self._stop(note)
             self._report(note, ProfileState.FAILED, problem=problem)
 
-    def _report(self, note: ProfileProgress, state: ProfileState, **more: str) -> None:
-        self._link.send(replace(note, state=state, **more))
+    def _report(self, note: ProfileProgress, state: ProfileState, **kwargs: str) -> None:
+        self._link.send(replace(note, state=state, **kwargs))
 
 
 def _is_another_profiler_on() -> bool:

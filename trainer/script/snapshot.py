@@ -315,7 +315,7 @@ def run_script(path: str) -> None:
         sys.modules["__main__"] = before
 
 
-def run_installed(path: str, main: Callable[..., None], *arguments: object) -> None:
+def run_installed(path: str, main: Callable[..., None], *args: object) -> None:
     """Call a worker's `main` function, importing the user's code from the snapshot at `path`."""
     if path != _Process.path:
         release()
@@ -323,7 +323,7 @@ def run_installed(path: str, main: Callable[..., None], *arguments: object) -> N
     install()
     # A job that the user's code submits is another job, perhaps on another host.
     os.environ.pop(ARCHIVE, None)
-    main(*arguments)
+    main(*args)
 
 
 def install() -> None:

@@ -29,13 +29,13 @@ RankMain = Callable[..., None]
 """A rank's entry point, called as ``main(connection, rank, size, store_address, *arguments)``."""
 
 
-def run_ranks(main: RankMain, size: int, logs: Path, *arguments: Any) -> list[Any]:
+def run_ranks(main: RankMain, size: int, logs: Path, *args: Any) -> list[Any]:
     """Run `main` on `size` ranks, and return their results by rank.
 
     Raises RunError if a rank exits without a result.
     """
     with rank_server(logs) as server:
-        return run_forked(server, main, size, logs, *arguments)
+        return run_forked(server, main, size, logs, *args)
 
 
 @contextmanager
@@ -55,7 +55,7 @@ def run_forked(
     main: RankMain,
     size: int,
     logs: Path,
-    *arguments: Any,
+    *args: Any,
     limit_seconds: float = math.inf,
 ) -> list[Any]:
     """Run `main` like `run_ranks`, on ranks that `server` forks.
@@ -69,7 +69,7 @@ def run_forked(
         children: list[Child] = []
         try:
             for rank, log in enumerate(files):
-                children.append(server.start(_run_rank, log, main, rank, size, address, *arguments))
+                children.append(server.start(_run_rank, log, main, rank, size, address, *args))
             return _results(children, files, limit_seconds)
         finally:
             for child in children:
@@ -92,17 +92,17 @@ def give(connection: Connection, result: Any) -> None:
 
 
 @contextmanager
-def _started(server: ForkServer, main: RankMain, log: Path, *arguments: Any) -> Iterator[Child]:
-    child = server.start(main, log, *arguments)
+def _started(server: ForkServer, main: RankMain, log: Path, *args: Any) -> Iterator[Child]:
+    child = server.start(main, log, *args)
     try:
         yield child
     finally:
         _end(child)
 
 
-def _run_rank(connection: Connection, main: RankMain, *arguments: Any) -> None:
+def _run_rank(connection: Connection, main: RankMain, *args: Any) -> None:
     allow_stack_dumps()
-    main(connection, *arguments)
+    main(connection, *args)
 
 
 def _end(child: Child) -> None:

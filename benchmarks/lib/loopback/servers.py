@@ -42,10 +42,10 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def forked(main: Callable[..., None], *arguments: Any) -> Iterator[Server]:
-    """Run `main(pipe, *arguments)` during the block. gRPC must not have been used yet."""
+def forked(main: Callable[..., None], *args: Any) -> Iterator[Server]:
+    """Run `main(pipe, *args)` during the block. gRPC must not have been used yet."""
     ours, theirs = multiprocessing.Pipe()
-    process = multiprocessing.get_context("fork").Process(target=main, args=(theirs, *arguments))
+    process = multiprocessing.get_context("fork").Process(target=main, args=(theirs, *args))
     process.start()
     theirs.close()
     try:

@@ -33,19 +33,19 @@ class Cluster:
         """The file for clients with all rights."""
         return self.folder / "admin.yaml"
 
-    def kubectl(self, *arguments, **options):
+    def kubectl(self, *args, **kwargs):
         """Run kubectl and return its output."""
         own = f"--kubeconfig={self.kubeconfig}", f"--cache-dir={self.folder / 'cache'}"
-        return run("kubectl", *own, *arguments, **options)
+        return run("kubectl", *own, *args, **kwargs)
 
-    def helm(self, *arguments, values=None, **options):
+    def helm(self, *args, values=None, **kwargs):
         """Run Helm and return its output."""
         if values is not None:
-            arguments, options["input"] = (*arguments, "--values=-"), json.dumps(values)
+            args, kwargs["input"] = (*args, "--values=-"), json.dumps(values)
         try:
-            return run("helm", f"--kubeconfig={self.kubeconfig}", *arguments, **options)
+            return run("helm", f"--kubeconfig={self.kubeconfig}", *args, **kwargs)
         except CommandFailed as error:
-            if "--wait" in arguments:
+            if "--wait" in args:
                 # Helm does not say why a pod is not ready.
                 error.add_note(self.kubectl("get", "pods,pvc", "-A"))
                 error.add_note(self.kubectl("events", "-A", "--types=Warning"))

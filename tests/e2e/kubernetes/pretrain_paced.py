@@ -11,11 +11,11 @@ from pathlib import Path
 from megatron.core.models.gpt import GPTModel
 
 
-def forward(model, *given, **named):
+def forward(model, *args, **kwargs):
     time.sleep(0.5)
     if Path("bug").exists():
         raise ValueError("token 50257 is not in the vocabulary")
-    return plain_forward(model, *given, **named)
+    return plain_forward(model, *args, **kwargs)
 
 
 plain_forward, GPTModel.forward = GPTModel.forward, forward

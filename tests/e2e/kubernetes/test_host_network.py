@@ -23,7 +23,7 @@ def values(name):
 @pytest.fixture(scope="module")
 def helm(cluster):
     cluster.kubectl("create", "namespace", NAMESPACE)
-    yield lambda *words, **more: cluster.helm(*words, "--no-hooks", "-n", NAMESPACE, **more)
+    yield lambda *words, **kwargs: cluster.helm(*words, "--no-hooks", "-n", NAMESPACE, **kwargs)
     cluster.kubectl("delete", "namespace", NAMESPACE, "--wait=false")
 
 

@@ -23,6 +23,6 @@ def run_script(folder, *line, faults=(), patches=(), digests=True):
     return Run(folder / "run", code, log.read_text(), left)
 
 
-def kill(step, phase, replica, slot, **more):
+def kill(step, phase, replica, slot, **kwargs):
     target = {"replica": replica, "slot": slot}
-    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **more}
+    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **kwargs}

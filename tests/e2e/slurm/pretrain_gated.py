@@ -12,7 +12,7 @@ from megatron.core.models.gpt import GPTModel
 from megatron.training.global_vars import get_train_state
 
 
-def forward(model, *given, **named):
+def forward(model, *args, **kwargs):
     step = get_train_state().iteration
     if Path(f"bug-{step}").exists():
         raise ValueError("token 50257 is not in the vocabulary")
@@ -20,7 +20,7 @@ def forward(model, *given, **named):
         Path(f"held-{step}-{os.getpid()}").touch()
         Path(f"reached-{step}").touch()
         time.sleep(0.1)
-    return plain_forward(model, *given, **named)
+    return plain_forward(model, *args, **kwargs)
 
 
 plain_forward, GPTModel.forward = GPTModel.forward, forward

@@ -72,9 +72,9 @@ def save_random(config, folder, kind=transformers.AutoModelForCausalLM):
     return logits
 
 
-def open_job(folder, model, **more):
+def open_job(folder, model, **kwargs):
     """A job file, and the model that it describes."""
-    (file := folder / "job.yaml").write_text(json.dumps(JOB | {"model": model} | more))
+    (file := folder / "job.yaml").write_text(json.dumps(JOB | {"model": model} | kwargs))
     config = load(file)
     definition = definition_of(request_of(config))
     return SimpleNamespace(

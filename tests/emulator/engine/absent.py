@@ -20,7 +20,7 @@ class Kernel:
     def __getitem__(self, grid):
         return self
 
-    def __call__(self, *arguments, **named):
+    def __call__(self, *args, **kwargs):
         refuse(self.__name__)
 
 

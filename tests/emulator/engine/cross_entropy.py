@@ -24,32 +24,32 @@ class _Launched:
 
 
 @_Launched
-def cross_entropy_forward_kernel(**given):
-    _finish(_summarize(given, rank=0)[None], given)
+def cross_entropy_forward_kernel(**kwargs):
+    _finish(_summarize(kwargs, rank=0)[None], kwargs)
 
 
 @_Launched
-def cross_entropy_tp_pre_kernel(**given):
-    store(given["local_data_ptr"], _summarize(given, given["rank"]))
+def cross_entropy_tp_pre_kernel(**kwargs):
+    store(kwargs["local_data_ptr"], _summarize(kwargs, kwargs["rank"]))
 
 
 @_Launched
-def cross_entropy_tp_post_kernel(**given):
-    _finish(given["gathered_data_ptr"].view(given["world_size"], given["n_rows"], -1), given)
+def cross_entropy_tp_post_kernel(**kwargs):
+    _finish(kwargs["gathered_data_ptr"].view(kwargs["world_size"], kwargs["n_rows"], -1), kwargs)
 
 
 @_Launched
-def cross_entropy_backward_kernel(**given):
+def cross_entropy_backward_kernel(**kwargs):
     """The gradient overwrites the saved logits."""
-    logits, smoothing = wide(given["saved_input_ptr"]).flatten(0, 1), given["label_smoothing"]
-    maximum, total = given["stats_ptr"].split(1, dim=1)
-    wanted = _is_target(given, given["rank"]) * (1 - smoothing)
-    wanted += smoothing / (given["n_cols"] * given["world_size"])
-    dloss = given["grad_output_ptr"].reshape(-1, 1)
-    if given["reduce_loss"]:
-        dloss = dloss / given["n_non_ignore_ptr"]
+    logits, smoothing = wide(kwargs["saved_input_ptr"]).flatten(0, 1), kwargs["label_smoothing"]
+    maximum, total = kwargs["stats_ptr"].split(1, dim=1)
+    wanted = _is_target(kwargs, kwargs["rank"]) * (1 - smoothing)
+    wanted += smoothing / (kwargs["n_cols"] * kwargs["world_size"])
+    dloss = kwargs["grad_output_ptr"].reshape(-1, 1)
+    if kwargs["reduce_loss"]:
+        dloss = dloss / kwargs["n_non_ignore_ptr"]
     grad = ((logits - maximum).exp() / total - wanted) * dloss
-    store(given["saved_input_ptr"], grad.masked_fill(_is_ignored(given)[:, None], 0))
+    store(kwargs["saved_input_ptr"], grad.masked_fill(_is_ignored(kwargs)[:, None], 0))
 
 
 def _summarize(given, rank):

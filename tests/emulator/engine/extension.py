@@ -37,7 +37,7 @@ class FP8TensorMeta:
 
 
 class _Userbuffers:
-    def __init__(self, *arguments, **named):
+    def __init__(self, *args, **kwargs):
         absent.refuse("Userbuffers")
 
 

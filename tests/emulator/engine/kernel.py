@@ -11,11 +11,11 @@ def kernel(function):
     """Hide `function` from autograd and autocast, and let it take only tensors on a GPU."""
 
     @functools.wraps(function)
-    def launch(*arguments, **named):
-        if any(not tensor.is_cuda for tensor in _tensors([*arguments, *named.values()])):
+    def launch(*args, **kwargs):
+        if any(not tensor.is_cuda for tensor in _tensors([*args, *kwargs.values()])):
             raise RuntimeError(f"{function.__name__} was given a tensor that is not on a GPU.")
         with torch.no_grad(), torch._C._DisableAutocast():
-            return function(*arguments, **named)
+            return function(*args, **kwargs)
 
     launch.is_kernel = True
     return launch

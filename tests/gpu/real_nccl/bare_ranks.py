@@ -73,17 +73,17 @@ class Process:
         assert self._orders.poll(60), f"{self.member} hangs"
         return self._orders.recv()
 
-    def run(self, function, *arguments):
-        return together([self], function, *arguments)[0]
+    def run(self, function, *args):
+        return together([self], function, *args)[0]
 
     def kill(self):
         os.kill(self._pid, 9)
         os.waitpid(self._pid, 0)
 
 
-def together(processes, function, *arguments):
+def together(processes, function, *args):
     for process in processes:
-        process.start(function, *arguments)
+        process.start(function, *args)
     outcomes = [process.outcome() for process in processes]
     assert not any(isinstance(it, BaseException) for it in outcomes), outcomes
     return outcomes
@@ -107,8 +107,8 @@ class Job:
         self.reasons = {it.why_not_more for it in counts} - {""}
         return sum(it.kept for it in counts), sum(it.new for it in counts)
 
-    def stop(self, survivors, lost=(), **more):
-        quiesce = Quiesce(self._generation + 1, True, tuple(it.member for it in lost), "", **more)
+    def stop(self, survivors, lost=(), **kwargs):
+        quiesce = Quiesce(self._generation + 1, True, tuple(it.member for it in lost), "", **kwargs)
         for process in survivors:
             process.link.send(quiesce)
             process.link.recv()

@@ -150,8 +150,8 @@ def report_launches(file):
     """From now on, `file` appears when a launch has got through the gate."""
     count = Communicator.count
 
-    def counting(*given, **named):
-        count(*given, **named)
+    def counting(*args, **kwargs):
+        count(*args, **kwargs)
         file.touch()
 
     Communicator.count = counting
@@ -176,8 +176,8 @@ def peer_is_lost_before_a_new_algorithm(job, file):
 def die_after_meeting():
     meet = Communicator._meet
 
-    def meeting(*given):
-        meet(*given)
+    def meeting(*args):
+        meet(*args)
         # The answer proves that the store has all of this rank's keys.
         dist.distributed_c10d._get_default_store().check(["any"])
         os.kill(os.getpid(), signal.SIGKILL)
@@ -187,7 +187,7 @@ def die_after_meeting():
 
 def report_meeting(file):
     meet = Communicator._meet
-    Communicator._meet = lambda *given: (meet(*given), file.touch())
+    Communicator._meet = lambda *args: (meet(*args), file.touch())
 
 
 def peer_is_lost_in_init(job, file):

@@ -35,22 +35,22 @@ pytestmark = [pytest.mark.chaos, pytest.mark.parametrize("nodes", [1, 2])]
 def disturbed(request, tmp_path, monkeypatch, nodes):
     """Calls a function like `run_job` under an adversary, and checks what holds for any layout."""
 
-    def run(start, *flags, settings=(), **more):
+    def run(start, *flags, settings=(), **kwargs):
         adversary = Adversary(tmp_path, request.node.name, FAILURES)
-        more |= {"nodes": nodes, "gpus": GPUS // nodes, "settings": (*SETTINGS, *settings)}
-        more |= {"options": OPTIONS, "patches": [partial(report_progress, STEPS - 1)]}
+        kwargs |= {"nodes": nodes, "gpus": GPUS // nodes, "settings": (*SETTINGS, *settings)}
+        kwargs |= {"options": OPTIONS, "patches": [partial(report_progress, STEPS - 1)]}
         adversary.start()
         try:
             with monkeypatch.context() as patched:
                 if nodes > 1:
                     patched.setenv("STUB_REMOTE_ERRORS", "1")
-                job = start(tmp_path, *flags, transformer_engine=True, **more)
+                job = start(tmp_path, *flags, transformer_engine=True, **kwargs)
         finally:
             adversary.ends.set()
             adversary.join()
         print_account(job, adversary.failures)
         assert len(adversary.failures) == FAILURES, job.run.output
-        check_blame(job, adversary.failures, scheduled=len(more.get("faults", ())))
+        check_blame(job, adversary.failures, scheduled=len(kwargs.get("faults", ())))
         assert not any(plan["lost_steps"] for plan in job.entries("plan"))
         assert not any(entry["steps"] for entry in job.entries("taken_back"))
         return job

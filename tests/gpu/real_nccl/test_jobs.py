@@ -36,10 +36,10 @@ def once_before(owner, name, deed):
             due.append(deed)
         begin(steps, number)
 
-    def calling(*given, **named):
+    def calling(*args, **kwargs):
         if due:
             due.pop()()
-        return plain(*given, **named)
+        return plain(*args, **kwargs)
 
     Steps.step_begins = beginning
     setattr(resolve_name(owner), name, calling)

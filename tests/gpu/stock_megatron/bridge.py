@@ -40,14 +40,14 @@ def watch(wrap, recorder):
     )
 
     def counted(watcher):
-        def watched(call, **given):
-            state = given.get("global_state") or given["state"]
-            return watcher(call, iteration=state.train_state.step, **given)
+        def watched(call, **kwargs):
+            state = kwargs.get("global_state") or kwargs["state"]
+            return watcher(call, iteration=state.train_state.step, **kwargs)
 
         return watched
 
-    def train_mimo(call, model, **given):
-        return recorder._train(call, [model], **given)
+    def train_mimo(call, model, **kwargs):
+        return recorder._train(call, [model], **kwargs)
 
     wrap("train", recorder._train, pretrain)
     wrap("train_megatron_mimo", train_mimo, pretrain_megatron_mimo)

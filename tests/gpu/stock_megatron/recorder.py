@@ -92,8 +92,8 @@ def _wrap(name, watcher, module=training):
     signature = inspect.signature(plain)
 
     @wraps(plain)
-    def watched(*given, **named):
-        return watcher(lambda: plain(*given, **named), **signature.bind(*given, **named).arguments)
+    def watched(*args, **kwargs):
+        return watcher(lambda: plain(*args, **kwargs), **signature.bind(*args, **kwargs).arguments)
 
     watched.everstep_observer = watched
     setattr(module, name, watched)

@@ -135,7 +135,7 @@ class Spawner:
 class Node:
     """The agent of a node with two devices, and what it writes."""
 
-    def __init__(self, logs: Path, health: HealthConfig, **more: Any) -> None:
+    def __init__(self, logs: Path, health: HealthConfig, **kwargs: Any) -> None:
         self.store = MemoryStore()
         self.spawner = Spawner()
         self.devices = (DeviceId(0, 0), DeviceId(0, 1))
@@ -152,7 +152,7 @@ class Node:
             payload="",
             clock=job_clock(),
             started_at=0.0,
-            **more,
+            **kwargs,
         )
         self.agent = Agent(spec, self.store, self.spawner)  # type: ignore[arg-type]
         self.serving: asyncio.Task[Departure] | None = None
@@ -531,10 +531,10 @@ def test_an_agent_saves_its_snapshots_before_it_exits_and_retries_a_failed_write
 ):
     write_shard, errors = files.write_shard, [OSError(errno.EIO, "Input/output error")]
 
-    def fail_once(*given):
+    def fail_once(*args):
         if errors:
             raise errors.pop()
-        write_shard(*given)
+        write_shard(*args)
 
     monkeypatch.setattr(files, "write_shard", fail_once)
     monkeypatch.setattr(snapshot_keeper, "FIRST_PAUSE_SECONDS", 0.01)

@@ -192,10 +192,10 @@ def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
 def plant_bug(monkeypatch, owner, name, times=sys.maxsize):
     sound, left = getattr(owner, name), iter(range(times))
 
-    def buggy(*given, **named):
+    def buggy(*args, **kwargs):
         if next(left, None) is not None:
             raise RuntimeError("a bug")
-        return sound(*given, **named)
+        return sound(*args, **kwargs)
 
     monkeypatch.setattr(owner, name, buggy)
 
@@ -492,7 +492,9 @@ def test_a_leader_whose_watch_delivers_nothing_steps_down_and_drops_no_node(tmp_
         for message in (Adopt(stage.controller.plan), failed(stage.placed[0], 0.0)):
             await store.put(key_of("job", message), encode(message))
         agents, watch = (await store.get_prefix("/everstep/job/agents/")).values, store.watch
-        store.watch = lambda key, **more: (nothing if key.endswith("job/") else watch)(key, **more)
+        store.watch = lambda key, **kwargs: (nothing if key.endswith("job/") else watch)(
+            key, **kwargs
+        )
         standby = Standby(store, tmp_path, agent_refuses=lambda _: asyncio.Future())
         leading = asyncio.create_task(standby.candidate.run())
         await standby.until("quiesce")
@@ -537,10 +539,10 @@ def test_a_candidate_leads_only_once_it_has_read_the_journal(tmp_path, monkeypat
     (tmp_path / "journal.jsonl").write_text(json.dumps(complete(known)) + "\n")
     read_lines, errors = journal_module.read_lines, [OSError(errno.EIO, "Input/output error")]
 
-    def fail_once(*given):
+    def fail_once(*args):
         if errors:
             raise errors.pop()
-        return read_lines(*given)
+        return read_lines(*args)
 
     monkeypatch.setattr(journal_module, "read_lines", fail_once)
 

@@ -736,10 +736,10 @@ def on_disk(nodes, tmp_path):
 def test_a_read_error_is_retried_and_is_no_damage(nodes, on_disk, monkeypatch, call, number):
     plain, errors = getattr(*call), [OSError(number, "storage is away")] * 3
 
-    def failing(*given):
+    def failing(*args):
         if errors:
             raise errors.pop()
-        return plain(*given)
+        return plain(*args)
 
     with monkeypatch.context() as patch:
         patch.setattr(*call, failing)

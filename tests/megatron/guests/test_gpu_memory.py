@@ -50,8 +50,8 @@ def record_guest_peaks(folder):
 
     compute = GuestRank._compute
 
-    def computing(guest, *given):
-        compute(guest, *given)
+    def computing(guest, *args):
+        compute(guest, *args)
         peak = torch.cuda.max_memory_allocated()
         (folder / f"guest-peak-{guest._assignment.rank}").write_text(str(peak))
 

@@ -23,9 +23,9 @@ JOB = f"""{SHORT} {TP3} --context-parallel-size 2 --sequence-parallel --seq-leng
 FULL, REDUCED = [3, 3, 3, 3], [3, 3, 2, 2]
 
 
-def lose_two_gpus(step, phase, **more):
+def lose_two_gpus(step, phase, **kwargs):
     """The CP ranks of the second replica lose different TP ranks."""
-    return [kill(step, phase, 2, slot=0, **more), kill(step, phase, 3, slot=1, **more)]
+    return [kill(step, phase, 2, slot=0, **kwargs), kill(step, phase, 3, slot=1, **kwargs)]
 
 
 def test_tp3_becomes_tp2_and_returns(stock, tmp_path):

@@ -23,7 +23,7 @@ def record_masks(folder):
 
     compute, dropout = GuestRank._compute, torch.nn.functional.dropout
 
-    def computing(guest, progress, *given):
+    def computing(guest, progress, *args):
         masks = defaultdict(list)
 
         def recording(values, p, training=True, inplace=False):
@@ -32,7 +32,7 @@ def record_masks(folder):
             return values * kept
 
         torch.nn.functional.dropout = recording
-        compute(guest, progress, *given)
+        compute(guest, progress, *args)
         path = folder / f"{progress.step}-{guest._assignment.place.slot}"
         torch.save({rate: torch.cat(each) for rate, each in masks.items()}, path)
         path.rename(path.with_suffix(".masks"))

@@ -50,9 +50,9 @@ def left_out_for_layer_norms():
 
     taken = Shards.taken
 
-    def taking(shards, **named):
-        held = taken(shards, **named)
-        return [it for it in held if not (named.get("of_gradient") and "norm" in it.block.name)]
+    def taking(shards, **kwargs):
+        held = taken(shards, **kwargs)
+        return [it for it in held if not (kwargs.get("of_gradient") and "norm" in it.block.name)]
 
     Shards.taken = taking
 

@@ -28,14 +28,14 @@ def count_bytes(folder):
 
     launch, end, counted = Communicator.launch, Steps.step_ends, Counter()
 
-    def launching(communicator, operations, **named):
+    def launching(communicator, operations, **kwargs):
         own, ranks = communicator._links._rank, communicator._links._size
         for each in operations if ranks > 2 else ():
             others = (it for it in (*each.sends, *each.receives) if it.peer != own)
             # The emulator's all-reduce sends everything to everybody.
             share = 2 / ranks if each.name == "all_reduce" else 1
             counted["bytes"] += share * sum(len(it.data) for it in others)
-        return launch(communicator, operations, **named)
+        return launch(communicator, operations, **kwargs)
 
     def ending(steps, step, is_last):
         with (folder / f"bytes-{steps._assignment.rank}.jsonl").open("a") as file:

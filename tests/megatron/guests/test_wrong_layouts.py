@@ -17,7 +17,7 @@ LOSS = kill(2, "optimizer", replica=1)
 def miss_the_scripts_schedule():
     from everstep.trainer.megatron_loop.adapter.fewer_replicas.padding import Padding
 
-    Padding._run_step = lambda _, schedule, **named: schedule(**named)
+    Padding._run_step = lambda _, schedule, **kwargs: schedule(**kwargs)
 
 
 def count_no_microbatches():
@@ -31,7 +31,7 @@ def added_after_the_scripts_mask():
 
     add, end = GuestExchange.gradients_reduced, GuestExchange.passes_ended
     GuestExchange.gradients_reduced = lambda _: None
-    GuestExchange.passes_ended = lambda exchange, *given: (add(exchange), end(exchange, *given))
+    GuestExchange.passes_ended = lambda exchange, *args: (add(exchange), end(exchange, *args))
 
 
 def verdicts(job):

@@ -87,9 +87,9 @@ class Cluster(ExitStack):
         subprocess.run([sys.executable, "-m", "everstep", "stop", config, "--save"], check=True)
         self.ends()
 
-    def inject(self, kind, target, **more):
-        entry = {"kind": kind, "target": target, **more}
-        when = {} if "at_step" in more else {"at_seconds": 0}
+    def inject(self, kind, target, **kwargs):
+        entry = {"kind": kind, "target": target, **kwargs}
+        when = {} if "at_step" in kwargs else {"at_seconds": 0}
         return RunningJob(self.job.run_dir).inject(entry | when)
 
     def cue(self, name, value=1):

@@ -36,7 +36,7 @@ def upload_metrics():
     raise BrokenPipeError(32, "The logger lost its server")
 
 
-def troubled(*given, **named):
+def troubled(*args, **kwargs):
     # The time that a real model would spend on the GPU, which leaves the CPU to others.
     time.sleep(cue("step_seconds") or 0)
     if os.environ["RANK"] == "0":
@@ -48,7 +48,7 @@ def troubled(*given, **named):
             logger.join()
         if (step := cue("oom")) and iteration() >= step:
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 1.50 GiB.")
-    return forward(*given, **named)
+    return forward(*args, **kwargs)
 
 
 GPTModel.forward = troubled

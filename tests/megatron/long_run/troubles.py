@@ -144,8 +144,8 @@ def vote_without_token(cluster, _rng):
     _check_undisturbed(cluster, steps=8)
 
 
-def _fail_rank(cluster, kind, replica, **more):
-    return cluster.inject(kind, {"replica": replica, "slot": 0}, heal_at_step=0, **more)
+def _fail_rank(cluster, kind, replica, **kwargs):
+    return cluster.inject(kind, {"replica": replica, "slot": 0}, heal_at_step=0, **kwargs)
 
 
 def _lose_leases(cluster, nodes):

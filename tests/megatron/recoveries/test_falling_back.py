@@ -36,8 +36,8 @@ def spoil_leaving():
 
     create, start, settle = Restarts.__init__, Aborts.start, keeper.settle
 
-    def with_less_patience(restarts, member, *more, **named):
-        create(restarts, member, *more, **named)
+    def with_less_patience(restarts, member, *args, **kwargs):
+        create(restarts, member, *args, **kwargs)
         if member.device.index == STUCK:
             restarts._leave_seconds = 4.0
 

@@ -84,8 +84,8 @@ def spoil(step):
         until(Path("unaware").exists)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    def telling(*given):
-        vouch(*given)
+    def telling(*args):
+        vouch(*args)
         Path("unaware").touch()
 
     def beginning(steps, number):

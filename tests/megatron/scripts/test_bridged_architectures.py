@@ -50,10 +50,10 @@ checkpoint: {{initial: "hf:base", every_steps: 2}}
 """
 
 
-def transformers(model, *arguments):
+def transformers(model, *args):
     folder = model.with_name(f"{model.name}-in-transformers")
     script = PROGRAMS / "transformers_model.py"
-    run_stock(folder, model, *arguments, **STOCK | {"script": script})
+    run_stock(folder, model, *args, **STOCK | {"script": script})
     return folder / "logits.pt"
 
 

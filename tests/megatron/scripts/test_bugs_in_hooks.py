@@ -34,10 +34,10 @@ def plant(owner, method, first_step):
     kind = resolve_name(f"everstep.trainer.megatron_loop.{owner}")
     plain = getattr(kind, method)
 
-    def changed(*args, **named):
+    def changed(*args, **kwargs):
         if library.current().current_step() >= first_step:
-            named["planted"] = True
-        return plain(*args, **named)
+            kwargs["planted"] = True
+        return plain(*args, **kwargs)
 
     setattr(kind, method, changed)
 

@@ -19,9 +19,9 @@ pytestmark = pytest.mark.chaos
 VARLEN = f"{PACKED} --use-varlen-dataset --calculate-per-token-loss --max-seqlen-per-dp-cp-rank 32"
 
 
-def on_a_spare(stock, folder, flags, **more):
+def on_a_spare(stock, folder, flags, **kwargs):
     faults = [kill(3, "backward", 1)]
-    job = run_job(folder, flags, TUNED, gpus=3, spares=1, faults=faults, **OPTIONS, **more)
+    job = run_job(folder, flags, TUNED, gpus=3, spares=1, faults=faults, **OPTIONS, **kwargs)
     check_same_bits(job, stock(flags, TUNED, ranks=2, **OPTIONS))
     assert job.entries("plan")[-1]["action"] == "SWAP_SPARE"
     return job
@@ -79,11 +79,11 @@ def multiply_attention(times):
 
     time_model = Watch.time_model
 
-    def repeated(forward, *given, **named):
+    def repeated(forward, *args, **kwargs):
         with torch.no_grad():
             for _ in range(times - 1):
-                forward(*given, **named)
-        return forward(*given, **named)
+                forward(*args, **kwargs)
+        return forward(*args, **kwargs)
 
     def timing(watch, chunks):
         for name, module in chunks[0].named_modules():

@@ -26,8 +26,8 @@ def record_schedules(folder):
 
     forward_order = groups.forward_order
 
-    def recording(*given):
-        order = forward_order(*given)
+    def recording(*args):
+        order = forward_order(*args)
         sizes = [len([*passes]) for chunk, passes in groupby(order, itemgetter(1)) if chunk == 0]
         with (folder / "schedules").open("a") as file:
             file.write(f"{sizes}\n")

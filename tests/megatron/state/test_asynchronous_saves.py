@@ -92,8 +92,8 @@ def obstruct_writers():
 
     begin = Saves.begin
 
-    def begin_obstructed(saves, step, **named):
-        begin(saves, step, **named)
+    def begin_obstructed(saves, step, **kwargs):
+        begin(saves, step, **kwargs)
         for name in ("__1_0.distcp", "__1_1.distcp") * (step == 3):
             Path("saved/iter_0000004", name).mkdir(parents=True, exist_ok=True)
 
@@ -179,7 +179,7 @@ def kill_idle_saver():
     """A patch: the saver dies between the first two saves."""
     from everstep.trainer.megatron_loop.checkpoints.saves import Saves
 
-    def begin(saves, step, plain=Saves.begin, **named):
+    def begin(saves, step, plain=Saves.begin, **kwargs):
         from megatron.training import async_utils
 
         if step == 1:
@@ -187,7 +187,7 @@ def kill_idle_saver():
             saver = async_utils._async_calls_queue.persistent_caller.process
             saver.kill()
             saver.join()
-        plain(saves, step, **named)
+        plain(saves, step, **kwargs)
 
     Saves.begin = begin
 

@@ -70,8 +70,8 @@ def start_a_minute_ago():
 
     node_spec = local.node_spec
 
-    def earlier(*given):
-        spec = node_spec(*given)
+    def earlier(*args):
+        spec = node_spec(*args)
         return replace(spec, started_at=spec.started_at - 61)
 
     local.node_spec = earlier

@@ -42,9 +42,9 @@ def allocate_only_after_an_update():
 
     trained = set()
 
-    def ending(steps, *arguments, plain=Steps.step_ends, **named):
+    def ending(steps, *args, plain=Steps.step_ends, **kwargs):
         trained.add(steps._assignment.plan.generation)
-        return plain(steps, *arguments, **named)
+        return plain(steps, *args, **kwargs)
 
     def opening(writer, slot, size, plain=SnapshotWriter.memory):
         until(lambda: writer._generation in trained or writer._opening._is_aborted, str)
@@ -96,9 +96,9 @@ def load_into_copies():
             is_hit = os.environ["RANK"] == "1" and region.kind == "weight"
             yield region._replace(values=region.values.clone()) if is_hit else region
 
-    def reading(state, *given, plain=OptimizerState._read):
+    def reading(state, *args, plain=OptimizerState._read):
         with patch.object(_Shard, "regions", regions):
-            plain(state, *given)
+            plain(state, *args)
 
     OptimizerState._read = reading
 

@@ -61,7 +61,7 @@ class _Bytes:
 
         plain, launch = getattr(owner, method), Communicator.launch
 
-        def launching(communicator, operations, **named):
+        def launching(communicator, operations, **kwargs):
             own, ranks = communicator._links._rank, communicator._links._size
             for each in operations:
                 # The emulator's all-reduce sends everything to everybody, unlike a ring.
@@ -70,11 +70,11 @@ class _Bytes:
                     sum(len(it.data) for it in direction if it.peer != own)
                     for direction in (each.sends, each.receives)
                 )
-            return launch(communicator, operations, **named)
+            return launch(communicator, operations, **kwargs)
 
-        def counted(*given, **named):
+        def counted(*args, **kwargs):
             with patch.object(Communicator, "launch", launching):
-                return plain(*given, **named)
+                return plain(*args, **kwargs)
 
         return patch.object(owner, method, counted)
 

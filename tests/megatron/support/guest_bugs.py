@@ -9,8 +9,8 @@ def _instead_of_adding(add):
 
     begin = GuestExchange.training_begins
 
-    def beginning(exchange, *given):
-        begin(exchange, *given)
+    def beginning(exchange, *args):
+        begin(exchange, *args)
         plain = exchange._gradients.add
         exchange._gradients.add = lambda flow: (
             add(partial(plain, flow)) if flow == "gradients" else plain(flow)

@@ -81,9 +81,9 @@ def record_weights(folder):
 
     compute, begin = GuestRank._compute, Steps.training_begins
 
-    def computing(guest, *given):
+    def computing(guest, *args):
         _before_finalizing(guest, guest._model)
-        compute(guest, *given)
+        compute(guest, *args)
 
     def beginning(steps):
         _before_finalizing(steps, steps._state.model)
@@ -93,7 +93,7 @@ def record_weights(folder):
         """By then all weights are gathered, and the expert bias is still that of the step."""
         if "finish_grad_sync" not in vars(model[0]):
             finish = model[0].finish_grad_sync
-            model[0].finish_grad_sync = lambda **named: (write(rank, model), finish(**named))
+            model[0].finish_grad_sync = lambda **kwargs: (write(rank, model), finish(**kwargs))
 
     GuestRank._compute, Steps.training_begins = computing, beginning
 

@@ -118,9 +118,9 @@ def kill_removed_gpus(folder, gpus_per_node):
         host.kill_gpu(gpu_of(process.member))
         plain(self, process)
 
-    def spawn(self, member, *args, plain=NodeProcesses.spawn, **named):
+    def spawn(self, member, *args, plain=NodeProcesses.spawn, **kwargs):
         host.repair(gpu_of(member))
-        plain(self, member, *args, **named)
+        plain(self, member, *args, **kwargs)
 
     NodeProcesses._ended = ended
     NodeProcesses.spawn = spawn
@@ -132,10 +132,10 @@ def record_ranks(folder):
 
     recorders, begin, end = [], steps.Steps.__init__, generation._exit_as_python_does
 
-    def begin_recording(self, assignment, *more, **named):
+    def begin_recording(self, assignment, *args, **kwargs):
         from tests.gpu.stock_megatron.recorder import Recorder
 
-        begin(self, assignment, *more, **named)
+        begin(self, assignment, *args, **kwargs)
         recorders[:] = [(assignment, Recorder())]
         with (folder / "processes").open("a") as file:
             print(assignment.plan.generation, assignment.rank, os.getpid(), file=file)
@@ -154,10 +154,10 @@ def record_ranks(folder):
     generation.Generation.close = close
 
 
-def kill(step, phase, replica=0, slot=0, stage=0, **more):
+def kill(step, phase, replica=0, slot=0, stage=0, **kwargs):
     """A fault. Without `heal_at_step` the GPU is lost for good; with 0 it gets a new worker."""
     target = {"replica": replica, "stage": stage, "slot": slot}
-    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **more}
+    return {"at_step": step, "phase": phase, "kind": "sigkill", "target": target, **kwargs}
 
 
 def check_same_bits(job, stock, *, outcome="completed", first_step=0):

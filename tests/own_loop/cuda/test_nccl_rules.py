@@ -237,9 +237,9 @@ def a_first_message_to_a_dead_peer_is_ended(rank: Rank, *, sends: bool) -> None:
     assert not wait_until_gone([int(rank.store().get("process"))], TIMEOUT_SECONDS)
     connect, is_connecting = Links.connect, threading.Event()
 
-    def announced(*arguments: Any) -> None:
+    def announced(*args: Any) -> None:
         is_connecting.set()
-        connect(*arguments)
+        connect(*args)
 
     message = [Message(1, torch.ones(1, device="cuda"))]
     with patch.object(Links, "connect", announced):
@@ -353,10 +353,10 @@ def a_group_that_loses_a_member_needs_its_store_no_more(rank: Rank) -> None:
     same(groups.world.read(alone), 1)
 
 
-def shrinking(self: ProcessGroups, *arguments: Any, adopt: Any = ProcessGroups.adopt) -> None:
+def shrinking(self: ProcessGroups, *args: Any, adopt: Any = ProcessGroups.adopt) -> None:
     if self.world.communicator is not None:
         self.world.inner.shrink([1])
-    adopt(self, *arguments)
+    adopt(self, *args)
 
 
 @contextmanager
@@ -427,8 +427,8 @@ def blocking_connection() -> Iterator[None]:
 
     begin = dist.ProcessGroupNCCL.Options.__init__
 
-    def blocks(self: Any, *arguments: Any) -> None:
-        begin(self, *arguments)
+    def blocks(self: Any, *args: Any) -> None:
+        begin(self, *args)
         self.config = Blocking()
 
     with patch.object(dist.ProcessGroupNCCL.Options, "__init__", blocks):

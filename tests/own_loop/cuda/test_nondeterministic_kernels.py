@@ -17,8 +17,8 @@ def round_at_random():
     """A patch: attention rounds differently each time, unless kernels are to be deterministic."""
     forward = CausalAttention.forward
 
-    def noisy(*given, **named):
-        context = forward(*given, **named)
+    def noisy(*args, **kwargs):
+        context = forward(*args, **kwargs)
         if torch.are_deterministic_algorithms_enabled():
             return context
         return context * (1 + 1e-6 * torch.randn_like(context))

@@ -23,9 +23,9 @@ def overlapped_passes(rank, config, chapters):
             pending.add(wait)
         return received, lambda: (pending.discard(wait), wait())
 
-    def counted(*given):
+    def counted(*args):
         passes.append(bool(pending))
-        return forward(*given)
+        return forward(*args)
 
     Neighbours.start, ForwardBackward._pass = started, counted
     story_rank(rank, config, chapters, None)

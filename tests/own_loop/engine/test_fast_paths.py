@@ -80,7 +80,7 @@ def watch_engine(folder):
         with (folder / f"{os.getpid()}.events").open("a") as file:
             print(json.dumps(event), file=file)
 
-    def watch(loop, *given, begin=StepLoop.__init__):
+    def watch(loop, *args, begin=StepLoop.__init__):
         import transformer_engine.pytorch as engine
 
         def cached(layer, hidden, is_first_microbatch, forward=engine.Linear.forward):
@@ -91,14 +91,14 @@ def watch_engine(folder):
             assert torch.equal(copy, layer.weight), "the cached weight is stale"
             return forward(layer, hidden, is_first_microbatch=is_first_microbatch)
 
-        def attend(core, *some, forward=engine.DotProductAttention.forward, **named):
+        def attend(core, *args, forward=engine.DotProductAttention.forward, **kwargs):
             if core.deterministic and core.fused_attention.deterministic:
                 note("deterministic", loop._worker.machine.session.step)
-            return forward(core, *some, **named)
+            return forward(core, *args, **kwargs)
 
         engine.Linear.forward, engine.DotProductAttention.forward = cached, attend
         engine.fp8_autocast = lambda **_: nullcontext()
-        begin(loop, *given)
+        begin(loop, *args)
 
     StepLoop.__init__ = watch
 

@@ -17,16 +17,16 @@ pytestmark = pytest.mark.chaos
 IN_FP8 = "A layer of Transformer Engine was about to compute in FP8."
 
 
-def rank_that_refuses_fp8(connection, rank, size, address, environment, main, *arguments):
+def rank_that_refuses_fp8(connection, rank, size, address, environment, main, *args):
     from transformer_engine.pytorch import quantization
     from transformer_engine.pytorch.module.base import TransformerEngineBaseModule
 
     initialize, layers = TransformerEngineBaseModule.init_fp8_metadata, []
 
-    def checked(layer, *given, **named):
+    def checked(layer, *args, **kwargs):
         assert not quantization.FP8GlobalStateManager.is_fp8_enabled(), IN_FP8
         layers.append(layer)
-        initialize(layer, *given, **named)
+        initialize(layer, *args, **kwargs)
 
     def give(connection, result, give=precisions.give):
         assert layers, "No layer of Transformer Engine ran."
@@ -34,13 +34,13 @@ def rank_that_refuses_fp8(connection, rank, size, address, environment, main, *a
 
     os.environ.update(environment)
     TransformerEngineBaseModule.init_fp8_metadata, precisions.give = checked, give
-    main(connection, rank, size, address, *arguments)
+    main(connection, rank, size, address, *args)
 
 
 def rows_of_check(folder, **kind):
-    def ranks(name, main, size, *arguments):
-        arguments = dict(os.environ), main, *arguments
-        return run_forked(server(), rank_that_refuses_fp8, size, folder, *arguments)
+    def ranks(name, main, size, *args):
+        args = dict(os.environ), main, *args
+        return run_forked(server(), rank_that_refuses_fp8, size, folder, *args)
 
     machine = SimpleNamespace(has_fp8=True, is_emulated=False)
     with emulated_gpus(1, transformer_engine=True):

@@ -36,10 +36,10 @@ def lose_the_replacement():
     with it. No other one gets ready."""
     start, perform = Worker.start, Worker._perform
 
-    def start_or_hang(worker, *arguments):
+    def start_or_hang(worker, *args):
         if worker.member.incarnation > 2:
             threading.Event().wait()
-        start(worker, *arguments)
+        start(worker, *args)
 
     def perform_or_die(worker, effect):
         if worker.member.incarnation == 2 and effect is Order.PASS_BARRIER:

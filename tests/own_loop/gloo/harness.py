@@ -150,10 +150,10 @@ class Cluster:
         self,
         function: Callable[..., Any],
         size: int,
-        *arguments: Any,
+        *args: Any,
         dies: Collection[int] = (),
     ) -> list[Any]:
-        """Results of ``function(Rank, *arguments)`` by rank; None for the ranks in `dies`.
+        """Results of ``function(Rank, *args)`` by rank; None for the ranks in `dies`.
 
         Raises RankFailed as soon as a rank raises, and when a rank dies that should not, or lives
         that should die.
@@ -168,7 +168,7 @@ class Cluster:
         children: list[Child] = []
         try:
             for rank in ranks:
-                children.append(self._server.start(_enter, log, rank, function, arguments))
+                children.append(self._server.start(_enter, log, rank, function, args))
             return _collect(children, log, dies)
         finally:
             _end(children)
@@ -193,11 +193,11 @@ class GpuCluster(Cluster):
         self,
         function: Callable[..., Any],
         size: int,
-        *arguments: Any,
+        *args: Any,
         dies: Collection[int] = (),
     ) -> list[Any]:
         with emulated_gpus(size):
-            return super().run(_on_gpu, size, dict(os.environ), function, arguments, dies=dies)
+            return super().run(_on_gpu, size, dict(os.environ), function, args, dies=dies)
 
     def _fork_server(self) -> ForkServer:
         with emulated_gpus(1):

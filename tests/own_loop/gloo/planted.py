@@ -99,8 +99,8 @@ def vocabulary_shifted() -> None:
 def seeded_per_rank() -> None:
     """Every rank initialises with a seed of its own."""
 
-    def seeded(state: ShardState, seed: int, *arguments: Any) -> None:
-        initialize(state, seed + 10 * state.layout.replica + state.slot, *arguments)
+    def seeded(state: ShardState, seed: int, *args: Any) -> None:
+        initialize(state, seed + 10 * state.layout.replica + state.slot, *args)
 
     everstep.trainer.own_loop.step.layout_switch.initialize = seeded
 
@@ -121,8 +121,8 @@ def replicated_skipped() -> None:
 def averaged_per_replica() -> None:
     """Each replica averages over its own samples, and the averages are averaged."""
 
-    def joined(self: LayoutSwitch, plan: Plan, place: Coordinate, *arguments: Any) -> TrainState:
-        generation = original(self, plan, place, *arguments)
+    def joined(self: LayoutSwitch, plan: Plan, place: Coordinate, *args: Any) -> TrainState:
+        generation = original(self, plan, place, *args)
         numbers = [replica.replica for replica in plan.layout.replicas]
         mine = plan.batch_split[numbers.index(place.replica)]
         weight = sum(plan.batch_split) / len(numbers) / mine
@@ -199,11 +199,11 @@ def buckets_out_of_order() -> None:
     """One rank launches two buckets, alike in size, in the place of each other."""
     alike = [[f"decoder.layers.{layer}.mlp.linear_fc2.weight"] for layer in (0, 1)]
 
-    def begin(self: GradientSync, syncs: Any, *arguments: Any, **named: Any) -> None:
+    def begin(self: GradientSync, syncs: Any, *args: Any, **kwargs: Any) -> None:
         places = [n for n, each in enumerate(syncs) if list(each.bucket.tensors) in alike]
         if places and syncs[0].stage.rank() == 5:
             syncs[places[0]], syncs[places[1]] = syncs[places[1]], syncs[places[0]]
-        original(self, syncs, *arguments, **named)
+        original(self, syncs, *args, **kwargs)
 
     original = GradientSync.__init__
     GradientSync.__init__ = begin  # type: ignore[method-assign]
@@ -298,9 +298,9 @@ def only_fast_paths() -> None:
     everstep.ntp.uneven.model.layers.VocabularyCrossEntropy = None
     apply = Training.apply
 
-    def applied(*arguments: Any) -> None:
+    def applied(*args: Any) -> None:
         assert all(each.called for each in kernels)
-        apply(*arguments)
+        apply(*args)
 
     Training.apply = applied
 

@@ -263,11 +263,11 @@ def story_rank(
 
     store = rank.store()
 
-    def run_and_tell(passes: ForwardBackward, *arguments: Any) -> float:
+    def run_and_tell(passes: ForwardBackward, *args: Any) -> float:
         plan, step = worker.machine.plan, worker.machine.session.step
         assert plan is not None
         if not line.is_fault_due(step):
-            return run(passes, *arguments)
+            return run(passes, *args)
         # A rank that is still in the last vote, or in the gather of its parameters, would keep no
         # gradients, which the plans of a story do not foresee.
         if gather := training.current.sync._gather:
@@ -279,8 +279,8 @@ def story_rank(
         store.wait([f"{plan.generation} {other}" for _, other in plan.placement])
         if not line.hears_late(member, plan):
             line.inject_fault(member, plan.generation)
-            return run(passes, *arguments)
-        losses = run(passes, *arguments)
+            return run(passes, *args)
+        losses = run(passes, *args)
         line.inject_fault(member, plan.generation)
         return losses
 

@@ -26,11 +26,11 @@ class AbortedAtSend:
     def __getattr__(self, name):
         return getattr(self._group, name)
 
-    def send(self, *arguments):
+    def send(self, *args):
         # Gloo's thread notices nothing as long as the connection can be read.
         for connection in self._communicator._sockets:
             connection.shutdown(socket.SHUT_WR)
-        work = self._group.send(*arguments)
+        work = self._group.send(*args)
         self._communicator.end()
         return work
 

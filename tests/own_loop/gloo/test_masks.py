@@ -87,8 +87,8 @@ def positions_go_on():
 
 def recomputed_with_the_newest_masks():
     recomputed = layers._recomputed
-    layers._recomputed = lambda forward, slot, *given, **named: recomputed(
-        forward, type("Elsewhere", (), {"sequences": None}), *given, **named
+    layers._recomputed = lambda forward, slot, *args, **kwargs: recomputed(
+        forward, type("Elsewhere", (), {"sequences": None}), *args, **kwargs
     )
 
 

@@ -115,8 +115,8 @@ def test_losses_gradients_and_expert_bias_are_megatrons(cluster, name):
 def mended_rank(_rank):
     from megatron.core.transformer.multi_latent_attention import MLASelfAttention
 
-    def mended(self, *some, **named):
-        stock_init(self, *some, **named)
+    def mended(self, *args, **kwargs):
+        stock_init(self, *args, **kwargs)
         latent.sum_shared_keys(self, LATENT["qk_pos_emb_head_dim"], self.tp_group)
 
     defined = definition_of(request_of(job(FAMILIES["deepseek_v3"])))

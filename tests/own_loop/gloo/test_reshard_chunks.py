@@ -256,9 +256,9 @@ def _die_at_window(number: int) -> None:
     """Have this process killed when it has posted its window `number`."""
     posted = 0
 
-    def post(self: AckedExchange, *arguments: Any) -> None:
+    def post(self: AckedExchange, *args: Any) -> None:
         nonlocal posted
-        original(self, *arguments)
+        original(self, *args)
         if posted == number:
             os.kill(os.getpid(), signal.SIGKILL)
         posted += 1

@@ -45,11 +45,11 @@ def calm(tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 def kill(
-    step: int, replica: int, slot: int, phase: str, stage: int = 0, **more: Any
+    step: int, replica: int, slot: int, phase: str, stage: int = 0, **kwargs: Any
 ) -> dict[str, Any]:
     target = {"replica": replica, "stage": 0, "slot": slot}
     fault = {"at_step": step, "phase": phase, "target": target, "kind": "sigkill"}
-    return fault | {"heal_at_step": 0} | more
+    return fault | {"heal_at_step": 0} | kwargs
 
 
 @pytest.mark.parametrize("size", [[], FIVE], ids=["four", "five"])

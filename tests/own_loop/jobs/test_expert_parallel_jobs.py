@@ -19,9 +19,9 @@ JOB = (f"model={json.dumps(MODEL)}", *TRAIN, "train.steps=40", *SHORT_QUARANTINE
 PHASES = ("dispatch", "keys", "forward", "backward", "grad_sync", "vote", "optimizer")
 
 
-def fault(step, phase, replica, slot=0, stage=0, kind="sigkill", **more):
+def fault(step, phase, replica, slot=0, stage=0, kind="sigkill", **kwargs):
     target = {"replica": replica, "stage": stage, "slot": slot}
-    return {"at_step": step, "phase": phase, "target": target, "kind": kind, **more}
+    return {"at_step": step, "phase": phase, "target": target, "kind": kind, **kwargs}
 
 
 def plans(run):

@@ -18,9 +18,9 @@ SMALL = (
 )
 
 
-def at(replica: int, slot: int, kind: str = "xid", step: int = 5, **more: Any) -> dict[str, Any]:
+def at(replica: int, slot: int, kind: str = "xid", step: int = 5, **kwargs: Any) -> dict[str, Any]:
     target = {"replica": replica, "slot": slot}
-    return {"at_step": step, "target": target, "kind": kind, **more}
+    return {"at_step": step, "target": target, "kind": kind, **kwargs}
 
 
 def check_goes_on(run: Run) -> None:

@@ -34,7 +34,7 @@ def losses(question):
     stock.begin()
     _stand_in_for_a_gpu()
     found = []
-    megatron.training.pretrain = lambda *given, **_: found.extend(_steps(model, *given))
+    megatron.training.pretrain = lambda *args, **_: found.extend(_steps(model, *args))
     sys.argv = [*line, *LOCAL.split()]
     runpy.run_path(line[0], run_name="__main__")
     return found

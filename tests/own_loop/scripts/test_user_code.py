@@ -14,10 +14,10 @@ SCRIPT = Path(__file__).with_name("demanding.py")
 ONE = "--set parallel.replicas=1"
 
 
-def run_with(folder, quirks, options="", **more):
+def run_with(folder, quirks, options="", **kwargs):
     folder.mkdir(exist_ok=True)
     (folder / "records.bin").write_bytes(bytes(random.Random(0).choices(range(50), k=24 * 48)))
-    return run_script(folder, options, SCRIPT, folder, quirks, **more)
+    return run_script(folder, options, SCRIPT, folder, quirks, **kwargs)
 
 
 def entries(run, event):

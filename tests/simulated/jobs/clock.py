@@ -31,10 +31,10 @@ class Clock:
         self._order = 0
         self._failed: Violation | None = None
 
-    def after(self, delay: float, action: Action, *arguments: Any) -> None:
+    def after(self, delay: float, action: Action, *args: Any) -> None:
         """Call `action` in `delay` seconds."""
         self._order += 1
-        heapq.heappush(self._events, (self.now + delay, self._order, action, arguments))
+        heapq.heappush(self._events, (self.now + delay, self._order, action, args))
 
     def cancel_all(self) -> None:
         """Nothing that was asked for so far happens."""
@@ -62,14 +62,14 @@ class Clock:
         """How long something takes: mostly little, now and then up to `scale` seconds."""
         return 0.01 + scale * self.rng.random() ** 3
 
-    def log(self, text: str, *arguments: Any) -> None:
+    def log(self, text: str, *args: Any) -> None:
         """Add a line to the log. It is formatted only when it is shown."""
-        self.lines.append((self.now, text, arguments))
+        self.lines.append((self.now, text, args))
 
-    def check(self, holds: bool, what: str, *arguments: Any) -> None:
+    def check(self, holds: bool, what: str, *args: Any) -> None:
         """An invariant; `what` and its arguments describe its breach. Raises Violation."""
         if not holds:
-            self.fail(violation := self.violation(what % arguments if arguments else what))
+            self.fail(violation := self.violation(what % args if args else what))
             raise violation
 
     def violation(self, what: str) -> Violation:

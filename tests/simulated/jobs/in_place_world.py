@@ -48,8 +48,8 @@ STALE = "stale state of the first run"
 class KeepingSupervisor(CheckingSupervisor):
     """A worker whose process outlives its `rank`. `_commands` are those that it has run."""
 
-    def __init__(self, *arguments):
-        super().__init__(*arguments)
+    def __init__(self, *args):
+        super().__init__(*args)
         self._commands = []
         self._leaving = None
         """The identity of the leaving or warm-up that is under way."""
@@ -216,8 +216,8 @@ class Staying:
         shape = super().draw_shape()
         return replace(shape.with_megatron(why_new_processes=""), steps=shape.steps + 4)
 
-    def new_worker(self, *arguments):
-        return KeepingSupervisor(self, *arguments)
+    def new_worker(self, *args):
+        return KeepingSupervisor(self, *args)
 
     def new_oracle(self):
         return type("Oracle", (AttemptsOracle, type(super().new_oracle())), {})(self)
@@ -261,8 +261,8 @@ class InPlaceOutageWorld(OutageWorld):
         self.staying = Random(f"{self.clock.seed} in place")
         return super().draw_shape().with_megatron(why_new_processes="")
 
-    def new_worker(self, *arguments):
-        return KeepingSupervisor(self, *arguments)
+    def new_worker(self, *args):
+        return KeepingSupervisor(self, *args)
 
 
 WORLDS = InPlaceWorld, InPlaceGuestWorld, InPlaceUpdateWorld, LosingWorld

@@ -88,8 +88,8 @@ class LinkWorld(MustFinish, InPlaceOutageWorld):
     def new_injector(self, *, sets_clocks):
         return LeaderKills(self)
 
-    def new_rank(self, *arguments):
-        return LinkedRank(*arguments)
+    def new_rank(self, *args):
+        return LinkedRank(*args)
 
     def is_network_down(self, step):
         if self._outage_ends is None and step >= self._first_step:

@@ -221,8 +221,8 @@ class Comm:
         else:
             self._hang(rank, token, self._fail, rank, token, detail, source)
 
-    def _hang(self, rank: int, token: int, action: Callable[..., None], *arguments: Any) -> None:
-        self._network.when_healed(action, *arguments)
+    def _hang(self, rank: int, token: int, action: Callable[..., None], *args: Any) -> None:
+        self._network.when_healed(action, *args)
         self._clock.after(WAIT_SECONDS, self._fail, rank, token, "timed out")
 
     def _pop(self, rank: int) -> Waiter:

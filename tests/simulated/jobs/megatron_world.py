@@ -154,8 +154,8 @@ class MegatronWorld(World):
     def new_injector(self, *, sets_clocks: bool) -> FaultInjector:
         return MegatronInjector(self, sets_clocks=sets_clocks)
 
-    def new_worker(self, *arguments: Any) -> SimSupervisor:
-        return SimSupervisor(self, *arguments)
+    def new_worker(self, *args: Any) -> SimSupervisor:
+        return SimSupervisor(self, *args)
 
     def new_memory(self, node: int, _: str, notify: Callable[..., None]) -> SimMemory:
         return SimMemory(self.agents[node], notify)

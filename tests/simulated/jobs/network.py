@@ -58,9 +58,9 @@ class Network:
         ways = {(host, node) for node in nodes} | {(node, host) for node in nodes}
         return not any(ways & pairs for pairs in self._cuts)
 
-    def when_healed(self, action: Callable[..., None], *arguments: object) -> None:
+    def when_healed(self, action: Callable[..., None], *args: object) -> None:
         """Try `action` again when a cut heals."""
-        self._held.append((action, arguments))
+        self._held.append((action, args))
 
     def _heal(self, pairs: frozenset[tuple[int, int]]) -> None:
         self._cuts.remove(pairs)

@@ -36,11 +36,11 @@ STEPS_TO_SETTLE = 14
 class Scaled:
     """Comes before a world. `sizes` are those of its plans, without repetitions."""
 
-    def __init__(self, seed: int, **named: Any) -> None:
+    def __init__(self, seed: int, **kwargs: Any) -> None:
         self._scaling_rng = rng = Random(f"{seed} scaling")
         self.is_undisturbed = seed % 3 == 1
         self.state, self.sizes, self._wanted = ScaleState(), list[int](), {0}
-        super().__init__(seed, **named)
+        super().__init__(seed, **kwargs)
         if self.is_undisturbed:
             self.injector._faults, self.injector._first_loss = [], None
             self.injector._mishaps, self.flaw = [], ""

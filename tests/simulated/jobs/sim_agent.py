@@ -93,7 +93,7 @@ class SimAgent:
             self._spec,
             self._store,
             self.fork_server,
-            make_processes=lambda *arguments: SimProcesses(self, *arguments),
+            make_processes=lambda *args: SimProcesses(self, *args),
             make_rendezvous=lambda _: _SimRendezvous(self),
             make_disk=lambda *_: self.disk,
             make_hardware=lambda _, deliver: SimHardware(self, deliver),

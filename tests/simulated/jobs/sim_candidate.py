@@ -167,15 +167,15 @@ class PlantedError(RuntimeError):
 class _Strict(Candidate):
     """A candidate whose real bugs end the run, although the product would survive them."""
 
-    def __init__(self, clock: Clock, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+    def __init__(self, clock: Clock, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._sim_clock = clock
 
-    async def _after_error(self, error: Exception, *arguments: Any) -> Any:
+    async def _after_error(self, error: Exception, *args: Any) -> Any:
         if not isinstance(error, PlantedError | StorageUnreadable):
             self._sim_clock.log("%s", "".join(traceback.format_exception(error))[-3000:])
             self._sim_clock.fail(error)
-        return await super()._after_error(error, *arguments)
+        return await super()._after_error(error, *args)
 
 
 class _Observed(Controller):
@@ -188,8 +188,8 @@ class _Observed(Controller):
         self._host = host
         self._process = host.process
 
-    def begin(self, *arguments: Any) -> list[Effect]:
-        effects = super().begin(*arguments)
+    def begin(self, *args: Any) -> list[Effect]:
+        effects = super().begin(*args)
         self._host.world.entered(self.phase)
         return self._observed(effects)
 

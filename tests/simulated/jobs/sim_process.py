@@ -40,16 +40,16 @@ class Process:
         self._resumed_at = -math.inf
         self._held: deque[tuple[Action, tuple[Any, ...]]] = deque()
 
-    def call(self, action: Action, *arguments: Any) -> None:
+    def call(self, action: Action, *args: Any) -> None:
         """Something happens to this process: now, or once it runs again."""
         if self.stopped:
-            self._held.append((action, arguments))
+            self._held.append((action, args))
         elif not self.dead:
-            action(*arguments)
+            action(*args)
 
-    def after(self, delay: float, action: Action, *arguments: Any) -> None:
+    def after(self, delay: float, action: Action, *args: Any) -> None:
         """A timer of this process."""
-        self.clock.after(delay, self.call, action, *arguments)
+        self.clock.after(delay, self.call, action, *args)
 
     def resume(self) -> None:
         """It was stopped, and goes on."""

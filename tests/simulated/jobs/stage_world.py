@@ -64,8 +64,8 @@ class StageWorld(World):
         oracle.world = self
         return oracle
 
-    def new_worker(self, *arguments):
-        return StagedWorker(self, *arguments)
+    def new_worker(self, *args):
+        return StagedWorker(self, *args)
 
 
 class StagedWorker(SimWorker):

@@ -48,8 +48,8 @@ class UpdateWorld(MegatronWorld):
     def new_oracle(self):
         return UpdateOracle(self)
 
-    def new_worker(self, *arguments):
-        return CheckingSupervisor(self, *arguments)
+    def new_worker(self, *args):
+        return CheckingSupervisor(self, *args)
 
     def new_rank(self, worker, plan, place):
         return (TryingRank if plan.snapshots.trial else SimRank)(worker, plan, place)

@@ -149,13 +149,13 @@ class World:
         """What disturbs it."""
         return FaultInjector(self, sets_clocks=sets_clocks)
 
-    def new_worker(self, *arguments: Any) -> SimWorker:
+    def new_worker(self, *args: Any) -> SimWorker:
         """A worker process, for an agent."""
-        return SimWorker(self, *arguments)
+        return SimWorker(self, *args)
 
-    def new_memory(self, *arguments: Any) -> Any:
+    def new_memory(self, *args: Any) -> Any:
         """The snapshot memory of an agent, which this job never starts."""
-        return SnapshotServer(*arguments)
+        return SnapshotServer(*args)
 
     def start_agent(self, agent: SimAgent) -> None:
         """Have a node come up."""

@@ -53,10 +53,10 @@ def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
     record_losses = Job.record_losses
 
     def late(
-        job: Job, lost: Collection[Member], evidence: str, now: float, **named: bool
+        job: Job, lost: Collection[Member], evidence: str, now: float, **kwargs: bool
     ) -> list[Effect]:
         found = "began to lead" in evidence
-        return [] if found else record_losses(job, lost, evidence, now, **named)
+        return [] if found else record_losses(job, lost, evidence, now, **kwargs)
 
     monkeypatch.setattr(Job, "record_losses", late)
     # The agent's lease ends before the leader's.

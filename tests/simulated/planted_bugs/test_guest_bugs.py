@@ -17,8 +17,8 @@ from everstep.elastic.protocol.plan import Plan
 def test_a_guest_that_computes_samples_of_whole_replicas_too_is_found(monkeypatch) -> None:
     plan_restart = megatron_job.plan_restart
 
-    def with_one_more(*arguments):
-        plan = plan_restart(*arguments)
+    def with_one_more(*args):
+        plan = plan_restart(*args)
         if not isinstance(plan, Plan):
             return plan
         guests = tuple(replace(each, microbatches=each.microbatches + 1) for each in plan.guests)

@@ -32,8 +32,8 @@ def test_a_write_whose_guard_is_not_checked_is_found(monkeypatch: pytest.MonkeyP
 
 def test_a_leader_that_writes_without_its_guard_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     @asynccontextmanager
-    async def unguarded(*arguments: Any) -> AsyncIterator[Leadership]:
-        async with elected(*arguments) as leadership:
+    async def unguarded(*args: Any) -> AsyncIterator[Leadership]:
+        async with elected(*args) as leadership:
             yield replace(leadership, guard=None)
 
     monkeypatch.setattr("everstep.elastic.leader.candidate.elected", unguarded)
@@ -105,8 +105,8 @@ def test_a_term_that_reads_no_change_from_before_it_is_found(
 ) -> None:
     begin = Term.__init__
 
-    def late(term: Term, store: Store, *arguments: Any, **options: Any) -> None:
-        begin(term, store, *arguments, **{**options, "written_to": options["begins_at"]})
+    def late(term: Term, store: Store, *args: Any, **kwargs: Any) -> None:
+        begin(term, store, *args, **{**kwargs, "written_to": kwargs["begins_at"]})
 
     monkeypatch.setattr(Term, "__init__", late)
     assert "no line tells of steps" in first_violation()[0]

@@ -33,8 +33,8 @@ def assert_found(bug, message, world_of, suits):
 def test_blaming_a_gpu_for_a_spike_that_vanishes_with_other_weights_is_found():
     count = FlakyGpus.count
 
-    def count_as_exact(*arguments, **facts):
-        return count(*arguments, **facts | {"is_exact": True})
+    def count_as_exact(*args, **facts):
+        return count(*args, **facts | {"is_exact": True})
 
     def suits(job):
         vanishing = sum(it.nature == "vanishes" for it in job.spikes.values())

@@ -189,8 +189,8 @@ def test_gradients_that_are_kept_although_a_sync_began_are_found(
 def test_gradients_that_are_cleared_although_they_count_are_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def forget(gradient: Gradient, *arguments: Any) -> None:
-        begin(gradient, *arguments)
+    def forget(gradient: Gradient, *args: Any) -> None:
+        begin(gradient, *args)
         gradient.samples = []
 
     begin = Gradient.begin

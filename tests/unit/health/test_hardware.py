@@ -33,9 +33,9 @@ DEVICES = tuple(DeviceId(0, index) for index in range(8))
 FIRST, SECOND = DEVICES[:2]
 
 
-def xid(code: int, device: DeviceId = FIRST, **more: object) -> Message:
+def xid(code: int, device: DeviceId = FIRST, **kwargs: object) -> Message:
     message = Message(Section.XID, code, device, "kernel log")
-    return replace(message, **more)  # type: ignore[arg-type]
+    return replace(message, **kwargs)  # type: ignore[arg-type]
 
 
 def node(devices: int = 8) -> HardwareHealth:

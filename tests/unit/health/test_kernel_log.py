@@ -61,10 +61,10 @@ def log_is_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     """As for a user without CAP_SYSLOG."""
     opened = os.open
 
-    def refuse(path: Any, *arguments: Any, **more: Any) -> int:
+    def refuse(path: Any, *args: Any, **kwargs: Any) -> int:
         if str(path).endswith("kmsg"):
             raise PermissionError(path)
-        return opened(path, *arguments, **more)
+        return opened(path, *args, **kwargs)
 
     monkeypatch.setattr(os, "open", refuse)
 

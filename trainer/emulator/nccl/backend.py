@@ -239,18 +239,18 @@ class ProcessGroupNCCL:
         outputs = [tensor for each in operations for tensor in each.writes]
         return Work(stream, outputs=outputs) if asynchronous else None
 
-    def _launch_recorded(self, operations: list[Operation], **how: bool) -> Stream:
+    def _launch_recorded(self, operations: list[Operation], **kwargs: bool) -> Stream:
         status = _STATUSES.setdefault(self.uid, {"last_completed_collective": "-1"})
         number = status["last_enqueued_collective"] = str(self._collectives)
         on_end = partial(status.update, last_completed_collective=number)
-        return self._launch_timed(self._communicator(), operations, on_end, **how)
+        return self._launch_timed(self._communicator(), operations, on_end, **kwargs)
 
     def _launch_timed(
         self,
         communicator: Communicator,
         operations: list[Operation],
         on_end: Callable[[], None] = lambda: None,
-        **how: bool,
+        **kwargs: bool,
     ) -> Stream:
         deadline = time.monotonic() + self.options._timeout.total_seconds()
 
@@ -260,7 +260,7 @@ class ProcessGroupNCCL:
             on_end()
 
         begin = partial(self._deadlines.append, deadline)
-        return communicator.launch(operations, on_launch=begin, on_end=end, **how)
+        return communicator.launch(operations, on_launch=begin, on_end=end, **kwargs)
 
     def _message(
         self, make: Callable[[Tensor, int], Operation], tensors: list[Tensor], peer: int

@@ -73,7 +73,7 @@ class Group(dist.ProcessGroup):
 
 
 def _delegated(name: str) -> Callable[..., Any]:
-    return lambda self, *given, **named: getattr(self._backend, name)(*given, **named)
+    return lambda self, *args, **kwargs: getattr(self._backend, name)(*args, **kwargs)
 
 
 for _ours, _backends in METHODS.items():

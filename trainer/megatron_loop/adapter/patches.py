@@ -143,13 +143,13 @@ class Patch:
         names = _merged(positional_names(inspect.signature(function)), self._parameters)
         new_call = Call
 
-        def entry(*given: Any, **named: Any) -> Any:
+        def entry(*args: Any, **kwargs: Any) -> Any:
             if self._is_idle:
-                return function(*given, **named)
+                return function(*args, **kwargs)
             inner = self._inner if is_megatrons else []
             outer = running.function
             if outer is not None and outer is not function:
-                return new_call(function, names, given, named, inner)()
+                return new_call(function, names, args, kwargs, inner)()
             # Layers are called too often to look for the script's assignments.
             follows = not (self._is_method or (self.is_helper and self._was_called))
             self._was_called = True
@@ -159,12 +159,12 @@ class Patch:
             running.function = function
             try:
                 if hooks := inner + self._outer:
-                    call = new_call(function, names, given, named, hooks[:-1])
+                    call = new_call(function, names, args, kwargs, hooks[:-1])
                     result = call.pass_to(hooks[-1])
                     if call.answered_by is not None:
                         self._note_answer(call.answered_by)
                     return result
-                return function(*given, **named)
+                return function(*args, **kwargs)
             finally:
                 running.function = outer
                 if follows:

@@ -20,8 +20,8 @@ class Call:
     function: Callable[..., Any]
     _names: list[str]
     """The names of the function's positional parameters."""
-    _given: Sequence[Any]
-    _named: dict[str, Any]
+    _args: Sequence[Any]
+    _kwargs: dict[str, Any]
     _wrappers: Sequence[Callable[[Call], Any]] = ()
     """The wrappers that the call has yet to pass, from the innermost to the outermost."""
     _arguments: dict[str, Any] | None = None
@@ -35,8 +35,8 @@ class Call:
         if self._arguments is None:
             # `Signature.bind` would take a tenth of a millisecond, a dozen times in each step.
             self._names = self._positional()
-            positional = dict(zip(self._names, self._given, strict=True))
-            self._arguments = dict(**positional, **self._named) if self._named else positional
+            positional = dict(zip(self._names, self._args, strict=True))
+            self._arguments = dict(**positional, **self._kwargs) if self._kwargs else positional
         return self._arguments
 
     @arguments.setter
@@ -47,27 +47,27 @@ class Call:
     @property
     def has_other_names(self) -> bool:
         """Whether a wrapper has added or removed an argument."""
-        given = {*self._names, *self._named}
+        given = {*self._names, *self._kwargs}
         return self._arguments is not None and self._arguments.keys() != given
 
     def _positional(self) -> list[str]:
         # The values of `*args` have no names, so their indexes serve as keys.
         names = self._names
-        count = len(self._given)
+        count = len(self._args)
         if count <= len(names):
             return names[:count]
         return [*names, *map(str, range(len(names), count))]
 
     def __call__(self) -> Any:
-        named = None if self._arguments is None else self._arguments.copy()
+        kwargs = None if self._arguments is None else self._arguments.copy()
         if wrappers := self._wrappers:
-            call = Call(self.function, self._names, self._given, self._named, wrappers[:-1], named)
+            call = Call(self.function, self._names, self._args, self._kwargs, wrappers[:-1], kwargs)
             result = call.pass_to(wrappers[-1])
             self.answered_by = call.answered_by
-        elif named is None:
-            result = self.function(*self._given, **self._named)
+        elif kwargs is None:
+            result = self.function(*self._args, **self._kwargs)
         else:
-            result = self.function(*list(map(named.pop, self._names)), **named)
+            result = self.function(*list(map(kwargs.pop, self._names)), **kwargs)
         self._result_id = id(result)
         return result
 
@@ -89,8 +89,8 @@ def wrap(function: Callable[..., Any], wrapper: Callable[[Call], Any]) -> Callab
     names = positional_names(inspect.signature(function))
     new_call = Call
 
-    def wrapped(*given: Any, **named: Any) -> Any:
-        return wrapper(new_call(function, names, given, named))
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(new_call(function, names, args, kwargs))
 
     return disguised(wrapped, function)
 

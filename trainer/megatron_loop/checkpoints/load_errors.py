@@ -116,9 +116,9 @@ def _stat_raises() -> Iterator[None]:
     stat = os.stat
     thread = threading.get_ident()
 
-    def strict_stat(*given: Any, **named: Any) -> os.stat_result:
+    def strict_stat(*args: Any, **kwargs: Any) -> os.stat_result:
         try:
-            return stat(*given, **named)
+            return stat(*args, **kwargs)
         except OSError as error:
             if is_transient(error) and threading.get_ident() == thread:
                 raise StorageUnreadable(str(error)) from error

@@ -47,7 +47,7 @@ class Gate:
         then fail or swallow that thread's operations in any communicator."""
 
     def launch(
-        self, group: Any, name: str, method: Callable[..., Any], /, *given: Any, **named: Any
+        self, group: Any, name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
         """Run a group's method, or raise Interrupted. Every collective of a step comes here."""
         if name == SHUTDOWN:
@@ -61,14 +61,14 @@ class Gate:
             unwinding.leave(Interrupted())
         try:
             if name == START_BATCH:
-                method(group, *given, **named)
+                method(group, *args, **kwargs)
                 batches.append(group)
                 return self._inside.append(communicator)
             if name == END_BATCH:
-                return self._end_batch(group, communicator, partial(method, group, *given, **named))
+                return self._end_batch(group, communicator, partial(method, group, *args, **kwargs))
             if communicator is not None:
-                communicator.count(name, given, is_batched=bool(batches))
-            return method(group, *given, **named)
+                communicator.count(name, args, is_batched=bool(batches))
+            return method(group, *args, **kwargs)
         except BaseException as error:
             if communicator is not None:
                 communicator.is_in_doubt = True

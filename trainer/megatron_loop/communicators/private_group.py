@@ -17,8 +17,8 @@ class PrivateGroup:
         self._launch = launch
 
     def __getattr__(self, name: str) -> Any:
-        def method(_group: object, *given: Any) -> Any:
+        def method(_group: object, *args: Any) -> Any:
             # Unlike a process group, a backend ends a batch without being told the device.
-            return getattr(self._backend, name)(*(() if name == END_BATCH else given))
+            return getattr(self._backend, name)(*(() if name == END_BATCH else args))
 
         return partial(self._launch, self, name, method)

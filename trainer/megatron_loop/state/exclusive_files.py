@@ -28,8 +28,8 @@ def exclusive_files(writer: SaveWriter) -> Iterator[None]:
     open_by_path = Path.open
     remove = FileSystem.rm_file
 
-    def open_path(path: Path, *given: Any, **named: Any) -> Any:
-        return _open(writer, open_by_path, path, *given, **named)
+    def open_path(path: Path, *args: Any, **kwargs: Any) -> Any:
+        return _open(writer, open_by_path, path, *args, **kwargs)
 
     def remove_index(files: FileSystem, path: Any) -> None:
         # torch removes any .metadata before it renames its own.
@@ -50,10 +50,10 @@ def exclusive_archives(writer: SaveWriter) -> Iterator[None]:
     """Guard only `torch.save`. It opens its file in C++, so that is created just before."""
     plain: Any = getattr(torch.serialization, "_open_zipfile_writer", None)
 
-    def open_archive(file: Any, *given: Any, **named: Any) -> Any:
+    def open_archive(file: Any, *args: Any, **kwargs: Any) -> Any:
         if _is_guarded(file):
             _open(writer, io.FileIO, file, "wb").close()
-        return plain(file, *given, **named)
+        return plain(file, *args, **kwargs)
 
     with ExitStack() as patches:
         if plain is not None:
@@ -64,7 +64,7 @@ def exclusive_archives(writer: SaveWriter) -> Iterator[None]:
 
 
 def write_exclusively(
-    writer: SaveWriter, write: Callable[..., Any], /, *given: Any, **named: Any
+    writer: SaveWriter, write: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     """Call the function of an asynchronous save, in the process that writes it."""
     if isinstance(write, partial):
@@ -72,7 +72,7 @@ def write_exclusively(
         bound = [partial(_open, writer, open) if each is open else each for each in write.args]
         write = partial(write.func, *bound, **write.keywords)
     with exclusive_files(writer):
-        return write(*given, **named)
+        return write(*args, **kwargs)
 
 
 def _is_guarded(file: object) -> bool:
@@ -84,22 +84,22 @@ def _open(
     plain: Callable[..., Any],
     file: Any,
     mode: str = "r",
-    *given: Any,
-    **named: Any,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     if "w" not in mode or not _is_guarded(file):
-        return plain(file, mode, *given, **named)
+        return plain(file, mode, *args, **kwargs)
     path = Path(file)
     is_shard = path.suffix == ".distcp"
     try:
-        opened = plain(file, mode.replace("w", "x"), *given, **named)
+        opened = plain(file, mode.replace("w", "x"), *args, **kwargs)
     except FileExistsError:
         refresh_names(path.parent)
         writer.check()
         if is_shard and not path.is_symlink():
             # A dropped rank may have created it a moment ago. No rank of this plan shares it.
             path.unlink(missing_ok=True)
-        return plain(file, mode, *given, **named)
+        return plain(file, mode, *args, **kwargs)
     try:
         # A shard counts only if the index names it, so thousands of ranks need not ask.
         if not is_shard:

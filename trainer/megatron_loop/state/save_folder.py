@@ -64,13 +64,13 @@ def atomic_trackers(
     """
     plain_open = open
 
-    def open_file(file: Any, mode: str = "r", *more: Any, **named: Any) -> Any:
+    def open_file(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         name = Path(file).name if isinstance(file, str | Path) else ""
         if displaced and (name, mode) == (TRACKER, "r"):
             text = Path(file).read_text(encoding="utf-8")
             return io.StringIO(str(displaced(int(text))) if text.strip().isdecimal() else text)
         if mode not in ("w", "wb") or name not in (TRACKER, TRAIN_STATE):
-            return plain_open(file, mode, *more, **named)
+            return plain_open(file, mode, *args, **kwargs)
         content = _Replacement(Path(file).resolve(), check)
         return content if mode == "wb" else io.TextIOWrapper(content, "utf-8")
 

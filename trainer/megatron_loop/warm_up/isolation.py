@@ -164,15 +164,15 @@ class Isolation:
         for name in "rename", "replace", "link", "symlink":
             self.intercept(os, name, self._move)
 
-    def _open_file(self, plain: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        named["opener"] = named.get("opener") or partial(os.open, mode=0o666)
+    def _open_file(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        kwargs["opener"] = kwargs.get("opener") or partial(os.open, mode=0o666)
         with self._exempt():
-            return plain(*given, **named)
+            return plain(*args, **kwargs)
 
     def _open_descriptor(
-        self, plain: Callable[..., int], path: Any, flags: int, *given: Any, **named: Any
+        self, plain: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
     ) -> int:
-        folder = named.get("dir_fd")
+        folder = kwargs.get("dir_fd")
         has_name = flags & os.O_TMPFILE != os.O_TMPFILE
         if flags & WRITING and has_name and not self.may_change(path, folder):
             if _is_within("filelock"):
@@ -184,7 +184,7 @@ class Isolation:
             if real != Path(os.devnull):
                 return _stand_in_for(str(real))
         with self._exempt():
-            return plain(path, flags, *given, **named)
+            return plain(path, flags, *args, **kwargs)
 
     def _private_lock(self) -> int:
         """Open a lock file that delays no rank. `filelock` rejects one that has no name."""
@@ -192,16 +192,16 @@ class Isolation:
         self._undo.callback(os.unlink, name)
         return descriptor
 
-    def _change(self, plain: Callable[..., None], path: Any, *given: Any, **named: Any) -> None:
-        if self.may_change(path, named.get("dir_fd")):
+    def _change(self, plain: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        if self.may_change(path, kwargs.get("dir_fd")):
             with self._exempt():
-                plain(path, *given, **named)
+                plain(path, *args, **kwargs)
 
     def _move(
-        self, plain: Callable[..., None], src: Any, dst: Any, *given: Any, **named: Any
+        self, plain: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any
     ) -> None:
         if self.may_change(src) and self.may_change(dst):
-            plain(src, dst, *given, **named)
+            plain(src, dst, *args, **kwargs)
 
     @contextmanager
     def _exempt(self) -> Iterator[None]:
@@ -277,10 +277,10 @@ class _Intercepted:
         self._plain = plain
         self._handler = handler
 
-    def __call__(self, /, *given: Any, **named: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._isolation.is_active:
-            return self._handler(self._plain, *given, **named)
-        return self._plain(*given, **named)
+            return self._handler(self._plain, *args, **kwargs)
+        return self._plain(*args, **kwargs)
 
 
 def _stand_in_for(name: str) -> int:

@@ -45,7 +45,7 @@ class Peers:
         isolation.intercept(
             c10d,
             "_new_process_group_helper",
-            lambda plain, *given, **named: wrap(plain, self._create_group)(*given, **named),
+            lambda plain, *args, **kwargs: wrap(plain, self._create_group)(*args, **kwargs),
         )
         for store in dist.TCPStore, dist.FileStore:
             isolation.forbid(store, "__init__", f"opens its own {store.__name__}")
@@ -106,9 +106,9 @@ def _meet_nobody(*_: object, **__: object) -> Iterator[tuple[dist.Store, int, in
 def _collective(answer: Callable[..., None]) -> Any:
     """Turn a function that fills the outputs into a method that returns a finished `Work`."""
 
-    def method(group: LocalGroup, *given: Any, **named: Any) -> Any:
+    def method(group: LocalGroup, *args: Any, **kwargs: Any) -> Any:
         group._peers.check_alone()
-        answer(group, *given, *named.values())
+        answer(group, *args, *kwargs.values())
         (future := torch.futures.Future[Any]()).set_result([])
         return vars(torch._C._distributed_c10d)["_create_work_from_future"](future)
 

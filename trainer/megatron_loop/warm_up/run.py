@@ -101,10 +101,10 @@ def _isolate_torch(isolation: Isolation) -> None:
         is_discarded = isinstance(file, str | os.PathLike) and not isolation.may_change(file)
         return plain(os.devnull if is_discarded else file)
 
-    def map_file(plain: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        if named.get("shared") or any(given[1:2]):
+    def map_file(plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("shared") or any(args[1:2]):
             isolation.refuse("maps a file with shared=True")
-        return plain(*given, **named)
+        return plain(*args, **kwargs)
 
     Peers(isolation).replace_backends()
     for owner in torch, torch.UntypedStorage:

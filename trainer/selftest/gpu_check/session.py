@@ -110,11 +110,11 @@ class Session:
         each = MAX_EMULATED_SECONDS if self.machine.is_emulated else MAX_SECONDS
         return min(left - 5, programs * each)
 
-    def ranks(self, name: str, main: RankMain, size: int, *arguments: Any) -> list[Any]:
+    def ranks(self, name: str, main: RankMain, size: int, *args: Any) -> list[Any]:
         """Run `main` like `run_forked`, with the logs in the directory `name`."""
         logs = self.folder / name
         limit = self.limit_seconds
-        return run_forked(self.server, main, size, logs, *arguments, limit_seconds=limit)
+        return run_forked(self.server, main, size, logs, *args, limit_seconds=limit)
 
 
 Check = Callable[[Session], Iterator[Row]]

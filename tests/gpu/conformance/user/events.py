@@ -72,8 +72,8 @@ def kill_in_test():
     """The rank dies on the test set, after the last checkpoint."""
     from megatron.training import training
 
-    def evaluate(prefix, *given, plain=training.evaluate_and_print_results, **named):
-        return kill() if "test" in prefix else plain(prefix, *given, **named)
+    def evaluate(prefix, *args, plain=training.evaluate_and_print_results, **kwargs):
+        return kill() if "test" in prefix else plain(prefix, *args, **kwargs)
 
     training.evaluate_and_print_results = evaluate
 

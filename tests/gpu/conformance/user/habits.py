@@ -226,11 +226,11 @@ def has_a_save_switch(train):
     """Someone asks for a checkpoint of iteration 3."""
     from megatron.training import training
 
-    def decide(*given, plain=training.checkpoint_and_decide_exit, **named):
-        model, optimizer, scheduler, iteration, flops, context, *_ = given
+    def decide(*args, plain=training.checkpoint_and_decide_exit, **kwargs):
+        model, optimizer, scheduler, iteration, flops, context, *_ = args
         if iteration == 3:
             training.save_checkpoint_and_time(3, model, optimizer, scheduler, flops, context)
-        return plain(*given, **named)
+        return plain(*args, **kwargs)
 
     training.checkpoint_and_decide_exit = decide
     train()
@@ -273,10 +273,10 @@ def saves_on_sigterm(train):
     """Its handler only sets a flag, and the loop then saves and exits."""
     from megatron.training import training
 
-    def decide(*given, plain=training.checkpoint_and_decide_exit, **named):
+    def decide(*args, plain=training.checkpoint_and_decide_exit, **kwargs):
         if not is_asked.is_set():
-            return plain(*given, **named)
-        model, optimizer, scheduler, iteration, flops, context, *_ = given
+            return plain(*args, **kwargs)
+        model, optimizer, scheduler, iteration, flops, context, *_ = args
         training.save_checkpoint_and_time(iteration, model, optimizer, scheduler, flops, context)
         ran("the save on SIGTERM")
         return True
@@ -375,8 +375,8 @@ def edits_its_container(train):
     """It overrides its flags in the config container. A file `reset` asks for a new optimizer."""
     from megatron.training import argument_utils
 
-    def edited(*args, plain=argument_utils.pretrain_cfg_container_from_args, **named):
-        config = plain(*args, **named)
+    def edited(*args, plain=argument_utils.pretrain_cfg_container_from_args, **kwargs):
+        config = plain(*args, **kwargs)
         config.checkpoint.save = config.checkpoint.load = "saved"
         config.optimizer.clip_grad = 0.5
         config.validation.eval_interval = 5

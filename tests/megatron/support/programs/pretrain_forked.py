@@ -18,13 +18,13 @@ OLD_TOKENS = 40
 def wrap(owner, name):
     """Like most scripts, this does without `functools.wraps`."""
     plain = getattr(owner, name)
-    return lambda new: setattr(owner, name, lambda *given, **named: new(plain, *given, **named))
+    return lambda new: setattr(owner, name, lambda *args, **kwargs: new(plain, *args, **kwargs))
 
 
 def frozen_rows():
     @wrap(training, "finalize_model_grads")
-    def _(finalize, model, *given, **named):
-        finalize(model, *given, **named)
+    def _(finalize, model, *args, **kwargs):
+        finalize(model, *args, **kwargs)
         table = unwrap_model(model[0]).embedding.word_embeddings
         table.weight.main_grad[: max(0, OLD_TOKENS - table.vocab_start_index)] = 0
 
@@ -33,23 +33,23 @@ def clipped_values():
     """This is right only on the gradient of the whole batch, at its final scale."""
 
     @wrap(training, "finalize_model_grads")
-    def _(finalize, model, *given, **named):
-        finalize(model, *given, **named)
+    def _(finalize, model, *args, **kwargs):
+        finalize(model, *args, **kwargs)
         for parameter in model[0].parameters():
             parameter.main_grad.clamp_(-0.01, 0.01)
 
 
 def own_schedule():
-    def schedule(**named):
-        return forward_backward_no_pipelining(**named)
+    def schedule(**kwargs):
+        return forward_backward_no_pipelining(**kwargs)
 
     training.get_forward_backward_func = lambda *_, **__: schedule
 
 
 def imported_schedule():
     @wrap(training, "train_step")
-    def _(step, *given, **named):
-        return step(*given[:6], forward_backward_no_pipelining, *given[7:], **named)
+    def _(step, *args, **kwargs):
+        return step(*args[:6], forward_backward_no_pipelining, *args[7:], **kwargs)
 
 
 def tempered_loss():
@@ -69,8 +69,8 @@ def label_smoothing():
 
 def z_loss_in_model():
     @wrap(GPTModel, "_postprocess")
-    def _(postprocess, model, *, labels, **named):
-        logits = postprocess(model, labels=None, **named)
+    def _(postprocess, model, *, labels, **kwargs):
+        logits = postprocess(model, labels=None, **kwargs)
         z = tensor_parallel.gather_from_tensor_model_parallel_region(logits).logsumexp(-1)
         return (
             model.compute_language_model_loss(labels, logits.transpose(0, 1).clone()) + 1e-4 * z**2
@@ -79,21 +79,21 @@ def z_loss_in_model():
 
 def gathered_logits():
     @wrap(GPTModel, "forward")
-    def _(forward, model, *given, labels, **named):
-        scores = forward(model, *given, runtime_gather_output=True, **named).log_softmax(-1)
+    def _(forward, model, *args, labels, **kwargs):
+        scores = forward(model, *args, runtime_gather_output=True, **kwargs).log_softmax(-1)
         return -0.9 * scores.gather(-1, labels[..., None])[..., 0] - 0.1 * scores.mean(-1)
 
 
 def annealed_argument():
     @wrap(training, "training_log")
-    def _(log, *given, **named):
+    def _(log, *args, **kwargs):
         get_args().init_method_std *= 0.9
-        return log(*given, **named)
+        return log(*args, **kwargs)
 
 
 def reduced_for_logging():
     @wrap(training, "train")
-    def _(train, forward_step, *given, **named):
+    def _(train, forward_step, *args, **kwargs):
         def forward(*more):
             output, loss_function = forward_step(*more)
 
@@ -104,12 +104,12 @@ def reduced_for_logging():
 
             return output, reduced
 
-        return train(forward, *given, **named)
+        return train(forward, *args, **kwargs)
 
 
 def tokens_of_all_replicas():
     @wrap(training, "train")
-    def _(train, forward_step, *given, **named):
+    def _(train, forward_step, *args, **kwargs):
         def forward(*more):
             output, loss_function = forward_step(*more)
 
@@ -120,7 +120,7 @@ def tokens_of_all_replicas():
 
             return output, normalized
 
-        return train(forward, *given, **named)
+        return train(forward, *args, **kwargs)
 
 
 for word in [word for word in sys.argv if word.startswith("--habit=")]:

@@ -12,12 +12,12 @@ from megatron.core.models.gpt import GPTModel
 from megatron.training.global_vars import get_train_state
 
 
-def forward(model, *given, **named):
+def forward(model, *args, **kwargs):
     held = Path(os.environ["HELD"])
     if get_train_state().iteration == 5 and not held.exists():
         held.touch()
         threading.Event().wait()
-    return plain_forward(model, *given, **named)
+    return plain_forward(model, *args, **kwargs)
 
 
 plain_forward, GPTModel.forward = GPTModel.forward, forward

@@ -135,8 +135,8 @@ def add_arguments(parser):
     return parser
 
 
-def train_and_report(train, *given, **named):
-    iteration, operations = train(*given, **named)
+def train_and_report(train, *args, **kwargs):
+    iteration, operations = train(*args, **kwargs)
     print(f" end of training | floating point operations: {operations} |")
     return iteration, operations
 

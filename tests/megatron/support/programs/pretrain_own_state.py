@@ -46,7 +46,7 @@ class Warming(torch.nn.Module):
 def wraps(owner):
     def replace(wrapper):
         plain = getattr(owner, wrapper.__name__)
-        setattr(owner, wrapper.__name__, lambda *given, **named: wrapper(plain, *given, **named))
+        setattr(owner, wrapper.__name__, lambda *args, **kwargs: wrapper(plain, *args, **kwargs))
 
     return replace
 
@@ -70,15 +70,15 @@ def import_weights():
     built["average"].values.zero_()
 
 
-def load_checkpoint(*given, **named):
-    iteration, flops = checkpointing.load_checkpoint(*given, **named)
+def load_checkpoint(*args, **kwargs):
+    iteration, flops = checkpointing.load_checkpoint(*args, **kwargs)
     Path(f"loaded-{iteration}").touch()
     return iteration, flops
 
 
 @wraps(training)
-def setup_model_and_optimizer(plain, *given, **named):
-    result = built["model"], built["optimizer"], built["scheduler"] = plain(*given, **named)
+def setup_model_and_optimizer(plain, *args, **kwargs):
+    result = built["model"], built["optimizer"], built["scheduler"] = plain(*args, **kwargs)
     Path(f"set-up-{global_vars.get_train_state().iteration}").touch()
     everstep.register_state("average", built.setdefault("average", Average(20_000)))
     import_weights()
@@ -87,26 +87,26 @@ def setup_model_and_optimizer(plain, *given, **named):
 
 
 @wraps(CallbackManager)
-def trigger(plain, self, event, *given, **named):
+def trigger(plain, self, event, *args, **kwargs):
     if event == "on_train_start":
         import_weights()
     if event == "on_train_step_start":
         built["average"].values += 1
-    return plain(self, event, *given, **named)
+    return plain(self, event, *args, **kwargs)
 
 
 @wraps(GPTModel)
-def __init__(plain, self, *given, **named):  # noqa: N807
-    plain(self, *given, **named)
+def __init__(plain, self, *args, **kwargs):  # noqa: N807
+    plain(self, *args, **kwargs)
     self.warming = Warming()
 
 
 @wraps(GPTModel)
-def forward(plain, self, *given, **named):
+def forward(plain, self, *args, **kwargs):
     everstep.register_state("late", late := built.setdefault("late", Average(1)))
     self.warming.calls += 1
     own = late.values.add_(1) + built["average"].values[-1] + self.warming.calls
-    return plain(self, *given, **named) * (1 + own / 100)
+    return plain(self, *args, **kwargs) * (1 + own / 100)
 
 
 @wraps(DistributedOptimizer)

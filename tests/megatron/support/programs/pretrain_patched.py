@@ -20,7 +20,7 @@ def define_again(name, namespace, old="", new=""):
 
 
 def passing_on(plain):
-    return lambda *given, **named: plain(*given, **named)
+    return lambda *args, **kwargs: plain(*args, **kwargs)
 
 
 def like_a_patch_library():
@@ -30,8 +30,8 @@ def like_a_patch_library():
     training.get_forward_backward_func = passing_on(schedules.get_forward_backward_func)
     set_up = training.setup_model_and_optimizer
 
-    def set_up_and_patch(*given, **named):
-        built = set_up(*given, **named)
+    def set_up_and_patch(*args, **kwargs):
+        built = set_up(*args, **kwargs)
         define_again("train_step", vars(training))
         return built
 
@@ -54,13 +54,13 @@ def own_loop():
         define_again(name, copies)
     step = copies["train_step"]
 
-    def step_or_die(*given, **named):
+    def step_or_die(*args, **kwargs):
         with Path("iterations").open("a") as file:
-            file.write(str(named["iteration"] + 1))
-        if named["iteration"] == 4 and not Path("killed").exists():
+            file.write(str(kwargs["iteration"] + 1))
+        if kwargs["iteration"] == 4 and not Path("killed").exists():
             Path("killed").touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        return step(*given, **named)
+        return step(*args, **kwargs)
 
     copies["own_step"] = step_or_die
     replace_train(copies, " train_step(", " own_step(")

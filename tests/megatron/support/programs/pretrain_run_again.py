@@ -29,14 +29,14 @@ plain_step, plain_mlp, plain_softmax = training.train_step, MLP.forward, torch.T
 models = []
 
 
-def train_step(forward_step, iterator, model, *more, **named):
+def train_step(forward_step, iterator, model, *args, **kwargs):
     assert torch.distributed.get_rank() == RANK
     models[:] = model
     if RANK == 0 and os.environ.get("KEEPS_WEIGHTS"):
         copyreg.dispatch_table["weights"] = [each.data for each in model[0].parameters()]
 
-    def with_half_the_loss(*given):
-        output, loss_function = forward_step(*given)
+    def with_half_the_loss(*args):
+        output, loss_function = forward_step(*args)
 
         def halved(output):
             loss, *rest = loss_function(output)
@@ -44,11 +44,11 @@ def train_step(forward_step, iterator, model, *more, **named):
 
         return output, halved
 
-    return plain_step(with_half_the_loss, iterator, model, *more, **named)
+    return plain_step(with_half_the_loss, iterator, model, *args, **kwargs)
 
 
 training.train_step = train_step
-MLP.forward = lambda self, hidden, *more, **named: plain_mlp(self, hidden * 2, *more, **named)
+MLP.forward = lambda self, hidden, *args, **kwargs: plain_mlp(self, hidden * 2, *args, **kwargs)
 if not hasattr(torch, "has_temperature"):
     torch.has_temperature = True
     torch.Tensor.log_softmax = lambda logits, axis: plain_softmax(logits / 2, axis)

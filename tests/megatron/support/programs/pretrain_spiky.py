@@ -14,11 +14,11 @@ from megatron.training.global_vars import get_train_state
 FACTORS = dict(pair.split(":") for pair in os.environ["SPIKES"].split())
 
 
-def forward(model, *given, plain=GPTModel.forward, **named):
-    logits, iteration = plain(model, *given, **named), str(get_train_state().iteration + 1)
+def forward(model, *args, plain=GPTModel.forward, **kwargs):
+    logits, iteration = plain(model, *args, **kwargs), str(get_train_state().iteration + 1)
     if iteration not in FACTORS or not model.training:
         return logits
-    bad, tokens = Path(f"bad-{iteration}"), str(given[0].tolist())
+    bad, tokens = Path(f"bad-{iteration}"), str(args[0].tolist())
     if torch.distributed.get_rank() == torch.distributed.get_world_size() - 1 and not bad.exists():
         bad.write_text(tokens)
     is_bad = bad.exists() and bad.read_text() == tokens

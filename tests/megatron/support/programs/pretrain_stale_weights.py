@@ -12,8 +12,8 @@ from megatron.core.transformer.attention import SelfAttention
 from megatron.training.global_vars import get_train_state
 
 
-def build(attention, *given, **named):
-    plain_build(attention, *given, **named)
+def build(attention, *args, **kwargs):
+    plain_build(attention, *args, **kwargs)
     attention.linear_proj.weight.requires_grad_(False)
 
 

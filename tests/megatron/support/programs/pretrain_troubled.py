@@ -65,14 +65,14 @@ class DelayedScaling(torch.nn.Module):
         return scaling.scale.copy_(1 + scaling.amax_history.mean()).clone()
 
 
-def build(model, *given, **named):
-    plain_build(model, *given, **named)
+def build(model, *args, **kwargs):
+    plain_build(model, *args, **kwargs)
     if TROUBLE == "drift":
         model.counting, model.scaling = Counting(), DelayedScaling()
 
 
-def forward(model, *given, **named):
-    logits = plain_forward(model, *given, **named)
+def forward(model, *args, **kwargs):
+    logits = plain_forward(model, *args, **kwargs)
     if TROUBLE == "raise" and get_train_state().iteration == 3:
         await_snapshots()
         look_up_the_label()

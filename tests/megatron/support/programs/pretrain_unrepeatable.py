@@ -29,7 +29,7 @@ class Augmented:
         return sample | {"text": sample["text"].roll(generator.randrange(8))}
 
 
-def pretrain(config, datasets, model_type, forward_step, **named):
+def pretrain(config, datasets, model_type, forward_step, **kwargs):
     def augmented(sizes, vp_stage=None):
         return tuple(map(Augmented, datasets(sizes)))
 
@@ -38,9 +38,9 @@ def pretrain(config, datasets, model_type, forward_step, **named):
         return logits * (1 + next(calls) / 10), loss
 
     if os.environ.get("AUGMENTS"):
-        plain_pretrain(config, augmented, model_type, forward_step, **named)
+        plain_pretrain(config, augmented, model_type, forward_step, **kwargs)
     else:
-        plain_pretrain(config, datasets, model_type, with_growing_logits, **named)
+        plain_pretrain(config, datasets, model_type, with_growing_logits, **kwargs)
 
 
 plain_pretrain, training.pretrain = training.pretrain, pretrain

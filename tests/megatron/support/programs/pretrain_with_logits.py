@@ -10,8 +10,8 @@ from megatron.core.models.gpt import GPTModel
 forward = GPTModel.forward
 
 
-def recording(self, tokens, *more, **named):
-    logits = forward(self, tokens, *more, **named)
+def recording(self, tokens, *args, **kwargs):
+    logits = forward(self, tokens, *args, **kwargs)
     if not self.training:
         whole = tensor_parallel.gather_from_tensor_model_parallel_region(logits)
         if torch.distributed.get_rank() == 0:

@@ -21,10 +21,10 @@ def rollouts(model, _inference_model, optimizer, iteration, reference, **_):
     return RerunDataIterator(iter(DataLoader(samples, get_args().micro_batch_size)))
 
 
-def build_iterators(provider, *more, **named):
+def build_iterators(provider, *args, **kwargs):
     global datasets
     datasets = provider
-    return plain_build(provider, *more, **named)
+    return plain_build(provider, *args, **kwargs)
 
 
 plain_build = training.build_train_valid_test_data_iterators

@@ -25,33 +25,33 @@ Series = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 NOW = 200.0
 
 
-def entry(event: str, at: float, **more: Any) -> dict[str, Any]:
-    return {"event": event, "at": at, **more}
+def entry(event: str, at: float, **kwargs: Any) -> dict[str, Any]:
+    return {"event": event, "at": at, **kwargs}
 
 
-def plan(at: float, generation: int, **more: Any) -> dict[str, Any]:
+def plan(at: float, generation: int, **kwargs: Any) -> dict[str, Any]:
     fields = {
         "action": "CONTINUE", "reason": "start", "throughput": 1.0, "redone": False,
         "kept_samples": 0, "redone_samples": 0, "lost_steps": 0, "degrees": [[4], [4]],
         "slots": {f"replica {r} slot {s}": f"node{r}/{s}#1" for r in (0, 1) for s in range(4)},
     }  # fmt: skip
-    return entry("plan", at, generation=generation, **fields | more)
+    return entry("plan", at, generation=generation, **fields | kwargs)
 
 
-def failure(at: float, number: int, **more: Any) -> dict[str, Any]:
+def failure(at: float, number: int, **kwargs: Any) -> dict[str, Any]:
     fields = {
         "id": f"node1/2#{number}", "kind": "process_exit", "severity": "transient",
         "device": "node1/2", "member": f"node1/2#{number}", "same_as": [], "placed": True,
         "fault_at": at - 0.1, "detected_at": at, "generation": 1, "at_step": 3, "signals": [],
         "evidence": "killed", "fault_phase": None, "phase": "running",
     }  # fmt: skip
-    return entry("failure", at, **fields | more)
+    return entry("failure", at, **fields | kwargs)
 
 
-def step(number: int, at: float, **more: Any) -> dict[str, Any]:
+def step(number: int, at: float, **kwargs: Any) -> dict[str, Any]:
     fields = {"generation": 1, "seconds": 1.0, "tokens": 100, "loss": 2.5, "grad_norm": 0.5}
     fields |= {"flops": 1e5, "gpus": 8, "peak_flops": 1.25e5, "peak_memory_bytes": 4096}
-    return entry("step", at, step=number, **fields | more)
+    return entry("step", at, step=number, **fields | kwargs)
 
 
 def done(at: float, generation: int, phase: str) -> dict[str, Any]:

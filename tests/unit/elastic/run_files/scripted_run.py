@@ -18,14 +18,14 @@ class Run:
         self.journal.append(complete({"event": event, "at": self.at, **fields}))
         return self
 
-    def plan(self, throughput=1.0, pause=1.0, batch=100, **more):
+    def plan(self, throughput=1.0, pause=1.0, batch=100, **kwargs):
         self.generation += 1
         usual = {
             "generation": self.generation, "action": "REDUCE_TP", "reason": "", "redone": False,
             "redone_samples": 0, "lost_steps": 0, "degrees": [[1]], "slots": {},
         }  # fmt: skip
         self.at += 1e-6
-        self.entry("plan", throughput=throughput, batch_split=[batch], **usual | more)
+        self.entry("plan", throughput=throughput, batch_split=[batch], **usual | kwargs)
         self.at += pause
         return self.entry("phase_done", phase="resume", done_at=self.at)
 
@@ -39,12 +39,12 @@ class Run:
             detected_at=self.at,
         )  # fmt: skip
 
-    def steps(self, number, seconds, **more):
+    def steps(self, number, seconds, **kwargs):
         usual = {"generation": self.generation, "loss": 1.0, "weights_digest": None, "tokens": 1000}
         for _ in range(number):
             self.at += seconds
             line = {"step": len(self.lines), "at": self.at, "seconds": seconds}
-            self.lines.append(usual | line | more)
+            self.lines.append(usual | line | kwargs)
         return self
 
     def write(self, run_dir: Path):

@@ -33,9 +33,9 @@ def health(*words):
     return CliRunner().invoke(app, ["health", *words])
 
 
-def failure(kind, *signals, **more):
+def failure(kind, *signals, **kwargs):
     fields = {"device": "node1/0", "host": "gpu1", "severity": "fatal", "signals": signals}
-    return entry_of("failure", {"kind": kind, **fields, **more})
+    return entry_of("failure", {"kind": kind, **fields, **kwargs})
 
 
 CASES = {

@@ -56,8 +56,8 @@ def phases(generation: int, *times: float) -> list[Entry]:
     return [*done, {"event": "running", "at": times[-1], "generation": generation}]
 
 
-def step(number: int, at: float, generation: int = 1, **more: float) -> Entry:
-    step_metrics = {"loss": 2.0, "grad_norm": 1.0, "tokens": 100, "seconds": 10.0, **more}
+def step(number: int, at: float, generation: int = 1, **kwargs: float) -> Entry:
+    step_metrics = {"loss": 2.0, "grad_norm": 1.0, "tokens": 100, "seconds": 10.0, **kwargs}
     return {
         "event": "step",
         "step": FIRST + number,

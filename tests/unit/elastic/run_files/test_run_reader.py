@@ -15,8 +15,8 @@ from everstep.elastic.run_files.run_reader import RunReader
 Entries = list[dict[str, Any]]
 
 
-def entry(event: str, at: float, **more: Any) -> dict[str, Any]:
-    return complete({"event": event, "at": at, **more})
+def entry(event: str, at: float, **kwargs: Any) -> dict[str, Any]:
+    return complete({"event": event, "at": at, **kwargs})
 
 
 def step(number: int, at: float, generation: int = 1) -> dict[str, Any]:

@@ -30,11 +30,11 @@ class Job(Run):
         self.run_dir = run_dir
         self.journal[0] |= LAUNCH | launch
 
-    def plan(self, *arguments, **more):
-        return super().plan(*arguments, **more).entry("running", generation=self.generation)
+    def plan(self, *args, **kwargs):
+        return super().plan(*args, **kwargs).entry("running", generation=self.generation)
 
-    def steps(self, number, seconds, **more):
-        return super().steps(number, seconds, **{"gpus": 8, "gpu_type": "NVIDIA H200"} | more)
+    def steps(self, number, seconds, **kwargs):
+        return super().steps(number, seconds, **{"gpus": 8, "gpu_type": "NVIDIA H200"} | kwargs)
 
     def requeue(self, throughput=1.0, **launch):
         self.at += 1.0

@@ -24,7 +24,7 @@ Entries = list[dict[str, Any]]
 START: dict[str, Any] = {"event": "start", "at": 99.0, "job": "demo"}
 
 
-def plan(at: float, generation: int, throughput: float = 1.0, **more: Any) -> dict[str, Any]:
+def plan(at: float, generation: int, throughput: float = 1.0, **kwargs: Any) -> dict[str, Any]:
     return {
         "event": "plan",
         "at": at,
@@ -38,7 +38,7 @@ def plan(at: float, generation: int, throughput: float = 1.0, **more: Any) -> di
         "redone_samples": 0,
         "degrees": [[4], [4]] if throughput == 1.0 else [[4], [3]],
         "slots": {"replica 1 slot 2": "node1/2#1" if throughput == 1.0 else None},
-    } | more
+    } | kwargs
 
 
 def status_of(journal: Entries, lines: Entries, now: float) -> JobStatus:
@@ -320,8 +320,8 @@ def test_status_and_report_after_a_rollback_that_a_failure_interrupts(tmp_path: 
 
 
 def test_gpu_is_listed_as_lost_until_it_has_a_new_worker() -> None:
-    def lost_after(*ready: str, **more: Any) -> list[tuple[str, str]]:
-        entry = {"event": "workers_ready", "at": 108.0, "node": 1, "ready": ready, **more}
+    def lost_after(*ready: str, **kwargs: Any) -> list[tuple[str, str]]:
+        entry = {"event": "workers_ready", "at": 108.0, "node": 1, "ready": ready, **kwargs}
         return [(gpu.device, gpu.reason) for gpu in status_of([*LOST, entry], [], 109.0).lost_gpus]
 
     assert lost_after("node1/0#1") == lost_after("node1/2#1") == [("node1/2", "killed")]

@@ -16,9 +16,9 @@ from everstep.elastic.run_files.time_breakdown import State, time_breakdown_of
 Entries = list[dict[str, Any]]
 
 
-def plan(at: float, generation: int, **more: Any) -> dict[str, Any]:
+def plan(at: float, generation: int, **kwargs: Any) -> dict[str, Any]:
     fields = {"redone": False, "kept_samples": 0, "redone_samples": 0, "throughput": 1.0}
-    return {"event": "plan", "at": at, "generation": generation, **fields, **more}
+    return {"event": "plan", "at": at, "generation": generation, **fields, **kwargs}
 
 
 def phases(generation: int, **done: float) -> Entries:
@@ -28,11 +28,11 @@ def phases(generation: int, **done: float) -> Entries:
     ]
 
 
-def failure(at: float, detected_at: float, **more: Any) -> dict[str, Any]:
+def failure(at: float, detected_at: float, **kwargs: Any) -> dict[str, Any]:
     fields = {"id": "node0/0#1", "kind": "process_exit", "member": "node0/0#1", "placed": True}
     return {
         "event": "failure", "at": detected_at, "fault_at": at, "detected_at": detected_at,
-        **fields, **more,
+        **fields, **kwargs,
     }  # fmt: skip
 
 

@@ -51,8 +51,8 @@ def plan(generation, *, in_place=True, member=ME):
     return Adopt(Mock(generation=generation, snapshots=snapshots, **fields))
 
 
-def stop(generation=2, *, urgent=True, in_place=True, **more):
-    return Quiesce(generation, urgent, (), "a failure", in_place=in_place, **more)
+def stop(generation=2, *, urgent=True, in_place=True, **kwargs):
+    return Quiesce(generation, urgent, (), "a failure", in_place=in_place, **kwargs)
 
 
 def started(first=None, **options):

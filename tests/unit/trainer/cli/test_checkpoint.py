@@ -34,8 +34,8 @@ def saved(tmp_path: Path) -> list[Checkpoint]:
     return [save(location, SHAPE, layout, stages=2, step=step) for step in (9, 4)]
 
 
-def invoke(command: str, *arguments: object) -> Result:
-    return CliRunner().invoke(app, ["checkpoint", command, *map(str, arguments)])
+def invoke(command: str, *args: object) -> Result:
+    return CliRunner().invoke(app, ["checkpoint", command, *map(str, args)])
 
 
 def test_ls_has_a_line_for_each_that_fits_into_60_columns(

@@ -32,8 +32,8 @@ LLAMA = {
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 
 
-def invoke(command: str, *arguments: object) -> Result:
-    return CliRunner().invoke(app, ["checkpoint", command, *map(str, arguments)])
+def invoke(command: str, *args: object) -> Result:
+    return CliRunner().invoke(app, ["checkpoint", command, *map(str, args)])
 
 
 def save_torch_dist(folder: Path, **arguments: Any) -> Path:

@@ -69,9 +69,9 @@ ABSURD_YAML = {
 }
 
 
-def refusal(*arguments: object) -> str:
+def refusal(*args: object) -> str:
     """The one line with which a command ends."""
-    ended = CliRunner().invoke(app, [str(each) for each in arguments])
+    ended = CliRunner().invoke(app, [str(each) for each in args])
     assert ended.exit_code == 2, ended.output
     (line,) = ended.stderr.splitlines()
     assert len(line) < 400

@@ -42,9 +42,9 @@ def test_a_new_schedule_begins_at_the_rate_before_it_and_lasts_until_the_next():
         {"from_step": 40, "learning_rate": 0.5, "warmup_steps": 5, "lr_decay_style": "cosine"},
     )
 
-    def of_torch(peak, steps, kind, **named):
+    def of_torch(peak, steps, kind, **kwargs):
         optimizer = torch.optim.SGD([torch.zeros(1)], lr=peak)
-        schedule = kind(optimizer, **named)
+        schedule = kind(optimizer, **kwargs)
         return [
             (optimizer.step(), schedule.step(), *schedule.get_last_lr())[2] for _ in range(steps)
         ]

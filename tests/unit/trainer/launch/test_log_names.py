@@ -29,8 +29,8 @@ from tests.unit.trainer.launch.starting_job import job, saved
 __all__ = ["job"]
 
 
-def command(job, line, **more):
-    job.script = replace(job.script, arguments=tuple(shlex.split(line)), **more)
+def command(job, line, **kwargs):
+    job.script = replace(job.script, arguments=tuple(shlex.split(line)), **kwargs)
     return job
 
 
@@ -71,10 +71,10 @@ def meet(job, *lines):
         nodes.append(Rendezvous(allocation, lambda read=read: read, job.run_dir, None, watch))
     turn = Lock()
 
-    def check(rendezvous, plain=Rendezvous._check, **how):
+    def check(rendezvous, plain=Rendezvous._check, **kwargs):
         # A process has only one copy of the code.
         with turn:
-            plain(rendezvous, **how)
+            plain(rendezvous, **kwargs)
 
     with patch.object(Rendezvous, "_check", check), ThreadPoolExecutor() as pool:
         end = next(pool.map(Rendezvous.meet, nodes)).membership.end
@@ -149,8 +149,8 @@ def test_nodes_share_the_save_that_their_script_names_unless_it_is_of_another_ex
     assert save("--exp-name tiny --log-dir at-1", "/ck/tiny/1") == "/ck/tiny/1"
 
 
-def has_run_with(job, line, steps, **how):
-    job.has_run(steps, "checkpoint", **how)
+def has_run_with(job, line, steps, **kwargs):
+    job.has_run(steps, "checkpoint", **kwargs)
     saved(job.save, steps)
     settings = all_settings(command(job, line).config())
     write_settings(job.run_dir / "config.yaml", yaml.safe_dump(settings))

@@ -23,7 +23,7 @@ class Optimizer:
     def __init__(self):
         self.assigned = 1
 
-    def method(self, first, **others):
+    def method(self, first, **kwargs):
         pass
 
 

@@ -31,9 +31,9 @@ STAYED = replace(MOVED, has_moved=False)
 AFTER_TRANSIENT = replace(STAYED, suspects=(), is_counted=True)
 
 
-def policy(choice, skips=0, **more):
+def policy(choice, skips=0, **kwargs):
     skipped = [Range(50 - skips, 50)] if skips else []
-    return Policy(RerunConfig(on_correct_result=choice, **more), 3, skipped)
+    return Policy(RerunConfig(on_correct_result=choice, **kwargs), 3, skipped)
 
 
 @pytest.mark.parametrize(

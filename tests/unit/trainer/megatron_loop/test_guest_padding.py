@@ -79,14 +79,14 @@ def test_a_norm_over_padded_heads_is_found():
     assert resized_norm(blocks(linear_fc1=44, q_layernorm=32), full) == "q_layernorm"
 
 
-def forward_at_tp2(**given):
+def forward_at_tp2(**kwargs):
     """Run a padded MoE model that returns its labels. Returns its inputs and its output."""
     model = PaddedModel(2, guest=None, vocabulary=None)
     model._full = padding.Sizes(3, heads=3, query_groups=3, ffn=42, sequence=15, experts=4)
     model._own = padding.padded(model._full, 2)
     model._args = SimpleNamespace(micro_batch_size=2)
-    given["self"] = SimpleNamespace(post_process=True)
-    return given, model.forward(Mock(arguments=given, side_effect=lambda: given["labels"]))
+    kwargs["self"] = SimpleNamespace(post_process=True)
+    return kwargs, model.forward(Mock(arguments=kwargs, side_effect=lambda: kwargs["labels"]))
 
 
 def test_the_padding_of_a_sequence_is_masked_and_hidden_from_the_script():

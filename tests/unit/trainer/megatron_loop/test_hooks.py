@@ -39,8 +39,8 @@ def fork(monkeypatch):
     return module
 
 
-def feature(kind, name="megatron.fork:step", **more):
-    return Feature(kind.__name__, hooks={kind: {name: kind.mark}}, **more)
+def feature(kind, name="megatron.fork:step", **kwargs):
+    return Feature(kind.__name__, hooks={kind: {name: kind.mark}}, **kwargs)
 
 
 @pytest.mark.parametrize("kinds", [(Inner, Outer), (Outer, Inner)])
@@ -78,11 +78,11 @@ def test_a_feature_that_lacks_a_name_installs_none_of_its_hooks(fork):
 
 
 def replacement(_):
-    return lambda *given, **named: "own"
+    return lambda *args, **kwargs: "own"
 
 
 def closure(plain):
-    return lambda *given, **named: f"own({plain(*given, **named)})"
+    return lambda *args, **kwargs: f"own({plain(*args, **kwargs)})"
 
 
 def decorated(plain):
@@ -109,8 +109,8 @@ class InObject:
 WRAPPERS = [closure, decorated, in_partial, in_registry, InObject]
 
 
-def hook_loop(kind=Inner, name="megatron.fork:step", **more):
-    hooks.install([feature(kind, name, permanent={"megatron.fork:run": lambda it: it()}, **more)])
+def hook_loop(kind=Inner, name="megatron.fork:step", **kwargs):
+    hooks.install([feature(kind, name, permanent={"megatron.fork:run": lambda it: it()}, **kwargs)])
     hooks.attach(kind())
 
 
@@ -176,8 +176,8 @@ class Iteration:
 @pytest.mark.parametrize(
     ("own", "given"),
     [
-        (lambda *given, **named: None, ("model", 7)),
-        (lambda chunks, *given: None, ("model", 7)),
+        (lambda *args, **kwargs: None, ("model", 7)),
+        (lambda chunks, *args: None, ("model", 7)),
         (lambda chunks, number: None, ("model", 7)),
         (lambda model, added, iteration: None, ("model", "added", 7)),
         (lambda iteration: None, (7,)),

@@ -64,7 +64,7 @@ class Job:
 
 @pytest.fixture
 def job(tmp_path, monkeypatch):
-    at_once = Mock(submit=lambda work, *given: work(*given))
+    at_once = Mock(submit=lambda work, *args: work(*args))
     monkeypatch.setattr(saves, "ThreadPoolExecutor", lambda *_: at_once)
     monkeypatch.setattr(saves, "in_background", lambda work, _: work())
     monkeypatch.setattr(saves.hooks, "attach", Mock())

@@ -20,11 +20,11 @@ class TEDotProductAttention(DotProductAttention):
     pass
 
 
-def timed_lengths(module, lengths, **named):
+def timed_lengths(module, lengths, **kwargs):
     timed = []
     time_attention([torch.nn.Sequential(module)], lambda work, _: timed.append(len(work())))
     for length in lengths:
-        module(torch.zeros(length), **named)
+        module(torch.zeros(length), **kwargs)
     return timed
 
 

@@ -12,12 +12,12 @@ Entries = list[dict[str, Any]]
 NASTY = '<script>"\n'
 
 
-def plan(at: float, generation: int, slots: dict[str, str | None], **more: Any) -> dict[str, Any]:
+def plan(at: float, generation: int, slots: dict[str, str | None], **kwargs: Any) -> dict[str, Any]:
     return {
         "event": "plan", "at": at, "generation": generation, "action": "REDUCE_TP",
         "reason": f"because of {NASTY}", "throughput": 1.0, "redone": False, "kept_samples": 0,
         "redone_samples": 0, "lost_steps": 0, "degrees": [[4]], "slots": slots,
-    } | more  # fmt: skip
+    } | kwargs  # fmt: skip
 
 
 def failure(at: float, number: int, generation: int) -> dict[str, Any]:

@@ -28,9 +28,9 @@ def run_schedule(call: Call) -> Any:
 def get_forward_backward_func() -> Callable[..., Any]:
     """Return a function that continues the call in `run_schedule`."""
 
-    def schedule(**named: Any) -> Any:
+    def schedule(**kwargs: Any) -> Any:
         call = _schedule.get()
-        call.arguments = named
+        call.arguments = kwargs
         return call()
 
     return schedule
@@ -41,11 +41,11 @@ def with_hooks(build: Callable[..., Sequence[Any]]) -> Callable[..., list[Any]]:
 
     # Bridge looks for `train_state` in the signature.
     @wraps(build)
-    def hooked(*given: Any, **named: Any) -> list[Any]:
+    def hooked(*args: Any, **kwargs: Any) -> list[Any]:
         own: list[Any] = []
 
         def build_own() -> list[Any]:
-            own.extend(build(*given, **named))
+            own.extend(build(*args, **kwargs))
             return own
 
         pairs = zip(build_train_valid_test_data_iterators(build_own), own, strict=True)

@@ -47,16 +47,16 @@ def follow() -> None:
     plain_exit = os._exit
     rank = (os.getpid(), threading.get_ident())
 
-    def create_thread(thread: threading.Thread, /, *given: Any, **named: Any) -> None:
-        plain_thread(thread, *given, **named)
+    def create_thread(thread: threading.Thread, /, *args: Any, **kwargs: Any) -> None:
+        plain_thread(thread, *args, **kwargs)
         if _caller() == "everstep":
             thread.daemon = True
             _own_threads.add(thread)
 
-    def register(function: Any, /, *given: Any, **named: Any) -> Any:
+    def register(function: Any, /, *args: Any, **kwargs: Any) -> Any:
         if _is_called_by_user():
-            _users_handlers.append((function, partial(function, *given, **named)))
-        return plain_register(function, *given, **named)
+            _users_handlers.append((function, partial(function, *args, **kwargs)))
+        return plain_register(function, *args, **kwargs)
 
     def unregister(function: Any, /) -> None:
         _users_handlers[:] = [it for it in _users_handlers if it[0] != function]
@@ -70,13 +70,13 @@ def follow() -> None:
             unwinding.leave(ExitedAtOnce())
         plain_exit(status)
 
-    def create_finalizer(finalizer: Any, /, *given: Any, **named: Any) -> None:
-        plain_finalizer(finalizer, *given, **named)
+    def create_finalizer(finalizer: Any, /, *args: Any, **kwargs: Any) -> None:
+        plain_finalizer(finalizer, *args, **kwargs)
         if _is_called_by_user():
             _users_finalizers.add(finalizer)
             # A finalizer cannot be referred to weakly, so a second one forgets it.
             forgetting = object.__new__(weakref.finalize)
-            plain_finalizer(forgetting, given[0], _users_finalizers.discard, finalizer)
+            plain_finalizer(forgetting, args[0], _users_finalizers.discard, finalizer)
 
     threading.Thread.__init__ = create_thread  # type: ignore[method-assign, assignment]
     weakref.finalize.__init__ = create_finalizer  # type: ignore[method-assign]

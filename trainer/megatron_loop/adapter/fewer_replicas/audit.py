@@ -142,7 +142,7 @@ class Audit:
                     f"{self.planned}; use a tested Megatron, and set the batch size before pretrain"
                 )
 
-    def watch_loss(self, loss_function: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def watch_loss(self, loss_function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Call the script's loss function, and note any collective that reaches its gradient."""
         dependence = self._dependence
         dependence.in_python = ""
@@ -164,7 +164,7 @@ class Audit:
         with patch.multiple(dist, **watched), ExitStack() as following:
             if dependence.marks:  # The script may have kept a result of an earlier microbatch.
                 following.enter_context(dependence)
-            result = loss_function(*given, **named)
+            result = loss_function(*args, **kwargs)
         # The last value is the report for the log.
         for term in result[:-1] if isinstance(result, tuple | list) else [result]:
             mark = dependence.mark_of(term) if isinstance(term, Tensor) else dependence.in_python

@@ -114,8 +114,8 @@ class Padding:
         """Pad a training step for which a script's own `train_step` has imported the schedule."""
         from megatron.core.num_microbatches_calculator import get_num_microbatches
 
-        def schedule(**named: Any) -> Any:
-            call.arguments = named
+        def schedule(**kwargs: Any) -> Any:
+            call.arguments = kwargs
             return call()
 
         given = call.arguments
@@ -149,21 +149,21 @@ class Padding:
         ):
             return call()
 
-    def _run_step(self, schedule: Callable[..., list[Any]], **named: Any) -> list[Any]:
+    def _run_step(self, schedule: Callable[..., list[Any]], **kwargs: Any) -> list[Any]:
         if self._step:  # One schedule may call another.
-            return schedule(**named)
-        trains = not named.get("forward_only")
-        full_count = named["num_microbatches"]
+            return schedule(**kwargs)
+        trains = not kwargs.get("forward_only")
+        full_count = kwargs["num_microbatches"]
         replicas = self._replicas() if trains else self._replicas().evaluating
-        chunks = named["model"] if isinstance(named["model"], list) else [named["model"]]
+        chunks = kwargs["model"] if isinstance(kwargs["model"], list) else [kwargs["model"]]
         # With --freeze-all-layers, no step has a backward pass.
         is_audited = trains or (chunks[0].training and self.last_trained is None)
         is_first = is_audited and not self._audit.ran
         self._step = step = _Step(
             replicas, full_count, [*chunks], self._audit if is_first else None
         )
-        named["forward_step_func"] = partial(_forward, step, named["forward_step_func"])
-        named["num_microbatches"] = count = replicas.padded_count(full_count)
+        kwargs["forward_step_func"] = partial(_forward, step, kwargs["forward_step_func"])
+        kwargs["num_microbatches"] = count = replicas.padded_count(full_count)
         group = replicas.interleaving(full_count).group_for(count)
         self.last_trained = replicas if trains else self.last_trained
         try:
@@ -171,12 +171,12 @@ class Padding:
                 groups.grouped(chunks[0], group, replicas.stages),
                 recomputing(chunks, replicas.fit(full_count).recomputed),
             ):
-                results = schedule(**named)
+                results = schedule(**kwargs)
         finally:
             self._step = None
         if is_audited:
             self._record_passes(step, len(chunks), results)
-        if named.get("collect_non_loss_data"):
+        if kwargs.get("collect_non_loss_data"):
             return results[: replicas.own_count(full_count)]
         if trains:
             # This is left to do only if the script finalizes the gradients without Megatron.
@@ -226,7 +226,7 @@ def _planned_samples(replicas: Replicas) -> int:
 
 
 def _forward(
-    step: _Step, script: Callable[..., Any], iterator: Any, model: Any, *given: Any, **named: Any
+    step: _Step, script: Callable[..., Any], iterator: Any, model: Any, *args: Any, **kwargs: Any
 ) -> tuple[Any, Any]:
     """Run the script's forward step, with a zero loss for a dummy microbatch.
 
@@ -235,20 +235,20 @@ def _forward(
     """
     step.is_padding = step.started[id(model)] >= step.replicas.own_count(step.full_count)
     step.started[id(model)] += 1
-    output, loss_function = script(iterator, model, *given, **named)
+    output, loss_function = script(iterator, model, *args, **kwargs)
     if step.audit and loss_function is not None:
         loss_function = partial(step.audit.watch_loss, loss_function)
     return output, partial(_padding_loss, loss_function) if step.is_padding else loss_function
 
 
-def _padding_loss(loss_function: Callable[..., Any], output: Any, **named: Any) -> Any:
+def _padding_loss(loss_function: Callable[..., Any], output: Any, **kwargs: Any) -> Any:
     """Return a zero loss. The backward pass must still run, because collectives wait for it."""
-    if named.get("non_loss_data"):
-        return loss_function(output, **named)
+    if kwargs.get("non_loss_data"):
+        return loss_function(output, **kwargs)
     shared: list[torch.Tensor] = []
     all_reduce = wrap(torch.distributed.all_reduce, partial(_add_nothing, shared))
     with patch.object(torch.distributed, "all_reduce", all_reduce):
-        loss, *tokens, report = loss_function(output, **named)
+        loss, *tokens, report = loss_function(output, **kwargs)
     # Megatron sums pairs of a loss and its tokens. For single values, see `average_losses`.
     sums = [name for name, value in report.items() if name == "_samples_seen" or value.numel() == 2]
     # A pair that the script has summed over the replicas holds their real microbatches.

@@ -147,8 +147,12 @@ class _FullParallelState:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._parallel_state, name)
 
-    def get_data_parallel_world_size(self, with_context_parallel: bool = False, **more: Any) -> int:
-        size: int = self._parallel_state.get_data_parallel_world_size(with_context_parallel, **more)
+    def get_data_parallel_world_size(
+        self, with_context_parallel: bool = False, **kwargs: Any
+    ) -> int:
+        size: int = self._parallel_state.get_data_parallel_world_size(
+            with_context_parallel, **kwargs
+        )
         return size if with_context_parallel else self._world.widen(size)
 
 

@@ -197,10 +197,10 @@ class ScriptRuns:
     def _follow_exit_handlers(self) -> None:
         plain = atexit.register
 
-        def register(function: Any, /, *given: Any, **named: Any) -> Any:
+        def register(function: Any, /, *args: Any, **kwargs: Any) -> Any:
             if self._is_called_by_run():
                 self._exit_handlers.append(function)
-            return plain(function, *given, **named)
+            return plain(function, *args, **kwargs)
 
         def exits() -> None:
             self._modules.obstacle = "the script had already ended"
@@ -211,8 +211,8 @@ class ScriptRuns:
     def _follow_programs(self) -> None:
         plain = Popen.__init__
 
-        def start(program: Popen[Any], *given: Any, **named: Any) -> None:
-            plain(program, *given, **named)
+        def start(program: Popen[Any], *args: Any, **kwargs: Any) -> None:
+            plain(program, *args, **kwargs)
             if self._is_called_by_run():
                 self._programs[:] = *(it for it in self._programs if it.poll() is None), program
 

@@ -43,11 +43,11 @@ def encoder_step(
     bridges = {bridge.src_module_name: bridge for bridge in communicator.bridge_comms}
     parts = max(1, sizes.full_languages // sizes.full_encoders)
 
-    def forward(*given: Any, **named: Any) -> tuple[dict[str, Tensor], Any]:
+    def forward(*args: Any, **kwargs: Any) -> tuple[dict[str, Tensor], Any]:
         deliveries = next(rounds)
         outputs = dict[str, dict[int, Tensor]]()
         for batch in batches_of(deliveries):
-            by_encoder, loss_function = script(*given, **named)
+            by_encoder, loss_function = script(*args, **kwargs)
             for name, output in by_encoder.items():
                 outputs.setdefault(name, {})[batch] = output
         joined = {name: _join(outputs[name], deliveries, parts, bridges[name]) for name in outputs}

@@ -114,25 +114,25 @@ class MimoRank:
     def schedule(self, call: Call) -> Any:
         return partial(self._run_step, call())
 
-    def _run_step(self, schedule: Callable[..., Any], **named: Any) -> Any:
+    def _run_step(self, schedule: Callable[..., Any], **kwargs: Any) -> Any:
         """Run Megatron's forward-backward `schedule` for a MIMO job that has lost replicas.
 
         The number of microbatches is still the original one here. `Padding` adjusts it.
         """
-        self._full_rounds = named["num_microbatches"]
-        communicator = named["p2p_communicator"]
+        self._full_rounds = kwargs["num_microbatches"]
+        communicator = kwargs["p2p_communicator"]
         if self._module is not self.language:
             rounds = iter(self._deliveries(self._full_rounds))
-            script = named["forward_step_func"]
+            script = kwargs["forward_step_func"]
             forward = mimo_bridges.encoder_step(script, self._sizes, rounds, communicator)
-            return schedule(**named | {"forward_step_func": forward})
+            return schedule(**kwargs | {"forward_step_func": forward})
         if self._fan_ins is None:
             self._fan_ins = [
                 mimo_bridges.UnevenFanIn(bridge) for bridge in communicator.bridge_comms
             ]
         for fan_in in self._fan_ins:
             fan_in.step_begins()
-        return schedule(**named)
+        return schedule(**kwargs)
 
     def _deliveries(self, full_rounds: int) -> list[mimo_bridges.Deliveries]:
         rounds = range(self.replicas().padded_count(full_rounds))

@@ -48,15 +48,15 @@ class PaddedLogits:
         """Wrap a model's `compute_language_model_loss`, whose logits may be sharded or gathered."""
 
         @wraps(cross_entropy)
-        def masked(labels: Tensor, logits: Tensor, *given: Any, **named: Any) -> Any:
+        def masked(labels: Tensor, logits: Tensor, *args: Any, **kwargs: Any) -> Any:
             if not self._is_probed:
-                self._probe(lambda it: cross_entropy(labels * 0, it, *given, **named), logits)
+                self._probe(lambda it: cross_entropy(labels * 0, it, *args, **kwargs), logits)
             columns = logits.shape[-1]
             if (real := self._real_here if columns == self._width else self._real) < columns:
                 is_padding = torch.arange(columns, device=logits.device) >= real
                 # Minus infinity would give NaN in a kernel whose block has nothing else.
                 logits = logits.masked_fill(is_padding, torch.finfo(logits.dtype).min)
-            return cross_entropy(labels, logits, *given, **named)
+            return cross_entropy(labels, logits, *args, **kwargs)
 
         return masked
 

@@ -129,10 +129,10 @@ class GuestLoop:
         config = given["config"]
         model = given["model"]
 
-        def finalize(chunks: list[Any], tokens: Tensor | None = None, **named: Any) -> None:
+        def finalize(chunks: list[Any], tokens: Tensor | None = None, **kwargs: Any) -> None:
             keep_counts(tokens)
             with suppress(_Reduced):
-                given["finalize"](chunks, tokens, **named)
+                given["finalize"](chunks, tokens, **kwargs)
                 raise GuestUnfit(NEVER_REDUCED)
 
         config.finalize_model_grads_func = finalize

@@ -89,30 +89,30 @@ class StepsWithGuests:
         /,
         *,
         forward_step_func: Callable[..., Any],
-        **named: Any,
+        **kwargs: Any,
     ) -> Reports:
-        full_count = named["num_microbatches"]
+        full_count = kwargs["num_microbatches"]
         started = count(1)
-        last = self._replicas().padded_count(full_count) * len(named["model"])
+        last = self._replicas().padded_count(full_count) * len(kwargs["model"])
         finalize = config.finalize_model_grads_func
 
-        def forward_step(*given: Any, **more: Any) -> Any:
+        def forward_step(*args: Any, **more: Any) -> Any:
             if next(started) == last:
                 self._listener.last_microbatch_begins()
-            return forward_step_func(*given, **more)
+            return forward_step_func(*args, **more)
 
         def count_and_finalize(chunks: Any, tokens: Tensor | None = None, **more: Any) -> None:
             self._listener.before_counts_summed(tokens)
             finalize(chunks, tokens, **more)
 
         self._has_run = True
-        self._unreduced = list(named["model"])
+        self._unreduced = list(kwargs["model"])
         # After each message between stages, Megatron would wait for all streams, and so for guests.
         # That wait only guards against a race in old versions of torch.
         with patch.multiple(
             config, batch_p2p_sync=False, finalize_model_grads_func=count_and_finalize
         ):
-            reports = schedule(forward_step_func=forward_step, **named)
+            reports = schedule(forward_step_func=forward_step, **kwargs)
         if self._unreduced is not None:
             raise GuestUnfit(NEVER_REDUCED)
         self._listener.passes_ended(reports, full_count)

@@ -55,18 +55,18 @@ def observed_by(observer: Observer) -> Iterator[None]:
 def _observed(
     method: Any, observer: Observer, sent: int | None, received: int | None
 ) -> Callable[..., Any]:
-    def launch(group: Any, *given: Any, **named: Any) -> Any:
+    def launch(group: Any, *args: Any, **kwargs: Any) -> Any:
         run = method.__get__(group, type(group))
-        if named or not _is_within_replica(group):
-            return run(*given, **named)
+        if kwargs or not _is_within_replica(group):
+            return run(*args, **kwargs)
         if sent is not None:
-            observer.gave(_unmasked(given[sent], given[-1]))
-        work = run(*given)
+            observer.gave(_unmasked(args[sent], args[-1]))
+        work = run(*args)
         # A faulty GPU also adds and forwards the values of others, so results count too.
         if received is not None:
             if work is not None:
                 work.wait()
-            observer.got(_unmasked(given[received], given[-1]))
+            observer.got(_unmasked(args[received], args[-1]))
         return work
 
     return launch

@@ -52,10 +52,10 @@ class LocalNorms:
         megatrons_check = group.check_grads
         is_checked = config.check_for_nan_in_grad or config.check_for_large_grads
 
-        def measure(*given: Any, **named: Any) -> None:
+        def measure(*args: Any, **kwargs: Any) -> None:
             norms.extend(_norm_of(bucket.grad_data) for bucket in group.buckets)
             if is_checked:
-                megatrons_check(*given, **named)
+                megatrons_check(*args, **kwargs)
 
         if not is_checked:
             config = copy(config)

@@ -100,17 +100,17 @@ class LocalResults:
             if scripts_own is not None:
                 machine.validate_result = scripts_own
 
-    def run_passes(self, passes: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
+    def run_passes(self, passes: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call Megatron's schedule, and keep what it computes."""
         # Megatron's rerun in place replaces the first run, whose gradients it discards.
         run = self._runs[-1] = _Run(self._runs[-1].step)
         if self._is_measured(run.step):
             run.measured_norms = []
             with self._norms.added_to(run.measured_norms):
-                reports = passes(*given, **named)
+                reports = passes(*args, **kwargs)
             run.losses = [[*map(_copy_of, loss)] for loss in _losses_in(reports)]
         else:
-            reports = passes(*given, **named)
+            reports = passes(*args, **kwargs)
             run.losses = _losses_in(reports)
         earlier = self._runs[0]
         if earlier is not run and _overwrites(_losses_in(reports, most=1), earlier.losses):
@@ -136,17 +136,17 @@ class LocalResults:
             for loss_sum, terms, norm, has_norm in rows.tolist()
         ]
 
-    def _validate(self, validate: Callable[..., Any], /, *given: Any, **named: Any) -> Any:
-        result = given[0] if given else named.get("result")
+    def _validate(self, validate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = args[0] if args else kwargs.get("result")
         if not isinstance(result, Tensor) or result.numel() != 1:
-            return validate(*given, **named)
+            return validate(*args, **kwargs)
         norms = self._runs[-1].checked_norms
-        is_norm = "local grad norm" in str(named.get("message")) and not result.requires_grad
+        is_norm = "local grad norm" in str(kwargs.get("message")) and not result.requires_grad
         # Megatron checks each norm twice in a row, for NaN and for Inf.
         if is_norm and not (norms and norms[-1] is result):
             norms.append(result)
         try:
-            return validate(*given, **named)
+            return validate(*args, **kwargs)
         except RuntimeError as error:
             if result.isfinite():
                 raise

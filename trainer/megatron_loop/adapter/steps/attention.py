@@ -82,28 +82,28 @@ class _Layer:
         if config.context_parallel_size > 1 or any(getattr(config, it, False) for it in _SHARING):
             self._time_projection()
 
-    def attend(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        is_packed = named.get("packed_seq_params") is not None
-        if is_packed or (self._skips_padding and "padding" in str(named.get("attn_mask_type"))):
+    def attend(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        is_packed = kwargs.get("packed_seq_params") is not None
+        if is_packed or (self._skips_padding and "padding" in str(kwargs.get("attn_mask_type"))):
             self._time_projection()
         if self._core.training and len(self._shapes) < 2:
-            self._shapes.add(given[0].shape if given else None)
+            self._shapes.add(args[0].shape if args else None)
         # Ranks meet a second shape in different steps, so they could not switch together then.
         if self._times_projection or len(self._shapes) > 1:
-            return forward(*given, **named)
-        return self._timer(partial(forward, *given, **named), 1)
+            return forward(*args, **kwargs)
+        return self._timer(partial(forward, *args, **kwargs), 1)
 
     def _time_projection(self) -> None:
         if not self._times_projection and self._projection is not None:
             _wrap_forward(self._projection, self._project)
         self._times_projection = True
 
-    def _project(self, forward: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _project(self, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         linear: Any = sys.modules.get(_LINEAR)
-        if not (given and hasattr(linear, "general_gemm")):
-            return forward(*given, **named)
+        if not (args and hasattr(linear, "general_gemm")):
+            return forward(*args, **kwargs)
         matmul = linear.general_gemm
-        tokens = math.prod(given[0].shape[:-1])
+        tokens = math.prod(args[0].shape[:-1])
 
         def first_matmul(*operands: Any, **options: Any) -> Any:
             linear.general_gemm = matmul
@@ -114,6 +114,6 @@ class _Layer:
         # The whole projection ends with a collective.
         linear.general_gemm = first_matmul
         try:
-            return forward(*given, **named)
+            return forward(*args, **kwargs)
         finally:
             linear.general_gemm = matmul

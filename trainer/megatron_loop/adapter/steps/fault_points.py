@@ -84,12 +84,12 @@ class FaultPoints:
         self._fire(FaultPhase.OPTIMIZER)
         return result
 
-    def _passes(self, schedule: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _passes(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._run += 1
-        named["forward_step_func"] = self._with_faults(named["forward_step_func"])
+        kwargs["forward_step_func"] = self._with_faults(kwargs["forward_step_func"])
         if self._injector.is_due(FaultPhase.BACKWARD, self._step, self._run):
-            self._hook_backward(named["model"][0], named["num_microbatches"])
-        losses = schedule(*given, **named)
+            self._hook_backward(kwargs["model"][0], kwargs["num_microbatches"])
+        losses = schedule(*args, **kwargs)
         # The first two have fired by now, unless a CUDA graph has replayed the passes.
         for phase in FaultPhase.FORWARD, FaultPhase.BACKWARD, FaultPhase.GRAD_SYNC:
             self._fire(phase)
@@ -97,9 +97,9 @@ class FaultPoints:
 
     def _with_faults(self, forward: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(forward)
-        def faulty(*given: Any, **named: Any) -> Any:
+        def faulty(*args: Any, **kwargs: Any) -> Any:
             self._fire(FaultPhase.FORWARD)
-            output, loss = self._injector.slowed(self._step, partial(forward, *given, **named))
+            output, loss = self._injector.slowed(self._step, partial(forward, *args, **kwargs))
             # This precedes the script's loss function, which has Megatron's checks of the loss.
             return self._spoiled(output) if isinstance(output, Tensor) else output, loss
 
@@ -130,9 +130,9 @@ class FaultPoints:
         forward = call.arguments["forward_step_func"]
 
         @wraps(forward)
-        def faulty(*given: Any, **named: Any) -> Any:
+        def faulty(*args: Any, **kwargs: Any) -> Any:
             self._fire(FaultPhase.EVALUATION)
-            return forward(*given, **named)
+            return forward(*args, **kwargs)
 
         call.arguments["forward_step_func"] = faulty
         return call()

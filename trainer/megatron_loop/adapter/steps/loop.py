@@ -239,8 +239,8 @@ class TrainingLoop(ABC):
     def train_step(self, call: Call) -> Any:
         passes: Callable[..., Any] = call.arguments["forward_backward_func"]
 
-        def run_passes(*given: Any, **named: Any) -> Any:
-            losses = passes(*given, **named)
+        def run_passes(*args: Any, **kwargs: Any) -> Any:
+            losses = passes(*args, **kwargs)
             self._order.end_passes()
             self._listener.update_begins()
             return losses

@@ -38,12 +38,12 @@ class ScheduleLookup:
     def look_up(self, call: Call) -> Any:
         return call() if self._schedule is None else self._run
 
-    def _run(self, *given: Any, **named: Any) -> Any:
+    def _run(self, *args: Any, **kwargs: Any) -> Any:
         # A script's schedule may itself look up Megatron's.
         schedule = self._schedule
         self._schedule = None
         assert schedule is not None
         try:
-            return schedule(*given, **named)
+            return schedule(*args, **kwargs)
         finally:
             self._schedule = schedule

@@ -142,9 +142,9 @@ def _wrap(name: str, wrapper: Callable[..., Any]) -> None:
     parameters = signature(function)
 
     @wraps(function)
-    def wrapped(*given: Any, **named: Any) -> Any:
-        arguments = parameters.bind(*given, **named).arguments
-        return wrapper(partial(function, *given, **named), **arguments)
+    def wrapped(*args: Any, **kwargs: Any) -> Any:
+        arguments = parameters.bind(*args, **kwargs).arguments
+        return wrapper(partial(function, *args, **kwargs), **arguments)
 
     # This keeps the wrapper outside of everstep's hooks, whose time it must include.
     vars(wrapped)["everstep_observer"] = wrapped

@@ -29,11 +29,11 @@ def training(request):
     return start
 
 
-def bug(stage, feature="", step=5, times=1, **more):
+def bug(stage, feature="", step=5, times=1, **kwargs):
     for _ in range(times):
         member = stage.ranks[0]
         fields = stage.plan.generation, member, step, BUG, "Traceback", ErrorCause.SCRIPT
-        stage.report(member.device.node, ScriptRaised(*fields, bug_in=feature, **more))
+        stage.report(member.device.node, ScriptRaised(*fields, bug_in=feature, **kwargs))
         stage.answer()
 
 

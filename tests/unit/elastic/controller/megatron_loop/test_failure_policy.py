@@ -59,8 +59,8 @@ def test_an_error_is_an_outage_if_waiting_may_cure_it(text, at_start, later):
     assert (outage_in(cause, has_run=False), outage_in(cause, has_run=True)) == (at_start, later)
 
 
-def training(*arguments, **options):
-    stage = MegatronStage(*arguments, **options)
+def training(*args, **kwargs):
+    stage = MegatronStage(*args, **kwargs)
     stage.commit(4)
     return stage
 

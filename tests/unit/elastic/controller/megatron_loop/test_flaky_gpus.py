@@ -25,11 +25,11 @@ HUGE = 1e12
 class Job(MegatronStage):
     """A job on these `hosts`, whose journal begins with the errors of an `earlier` one."""
 
-    def __init__(self, *arguments, hosts="abcd", earlier=None, has_norms=True, **options):
+    def __init__(self, *args, hosts="abcd", earlier=None, has_norms=True, **kwargs):
         self._hosts = hosts
         self._earlier = earlier.effects if earlier else []
         self._has_norms = has_norms
-        super().__init__(*arguments, **options)
+        super().__init__(*args, **kwargs)
 
     def succeed(self):
         for entry in self._earlier:

@@ -24,8 +24,8 @@ from everstep.health.events import DeviceId
 STEP_4 = SnapshotId(1, 4)
 
 
-def trained(*given, **named):
-    stage = MegatronStage(*given, **named)
+def trained(*args, **kwargs):
+    stage = MegatronStage(*args, **kwargs)
     stage.commit(4)
     return stage
 

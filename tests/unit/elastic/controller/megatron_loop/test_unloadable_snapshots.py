@@ -56,10 +56,10 @@ def finish_phase(stage, phase=RecoveryPhase.REBUILD, ranks=None):
         stage.report(member.device.node, PhaseDone(stage.plan.generation, member, phase, stage.now))
 
 
-def load_raises(stage, error="SnapshotMismatch: it lacks a weight", ranks=None, **more):
+def load_raises(stage, error="SnapshotMismatch: it lacks a weight", ranks=None, **kwargs):
     finish_phase(stage)
     for member in ranks or stage.ranks:
-        raised = ScriptRaised(stage.plan.generation, member, 0, error, "Traceback", **more)
+        raised = ScriptRaised(stage.plan.generation, member, 0, error, "Traceback", **kwargs)
         stage.report(member.device.node, raised)
     stage.answer_and_retry()
 

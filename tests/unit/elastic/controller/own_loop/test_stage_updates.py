@@ -29,9 +29,9 @@ def restaged(order, checked):
 class Updated(Stage):
     staging = Staging(restaged)
 
-    def __init__(self, **named):
-        super().__init__(job_shape(tensor=2, replicas=2, steps=20), **named)
-        if named:
+    def __init__(self, **kwargs):
+        super().__init__(job_shape(tensor=2, replicas=2, steps=20), **kwargs)
+        if kwargs:
             self.found()
         self.start()
 

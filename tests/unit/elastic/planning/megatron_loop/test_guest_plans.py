@@ -23,10 +23,10 @@ PARAMETERS = (10 * LAYER + 8192 * 256) / 8
 """Those of one of its ranks."""
 
 
-def with_guests(tensor=4, always=False, batch=24, **more):
+def with_guests(tensor=4, always=False, batch=24, **kwargs):
     """Three replicas whose guests have the pace that their degree gives."""
     guests = GuestRules(tuple(range(1, tensor + 1)), always=always)
-    return shape_of(tensor, batch=batch, **{"guests": guests, **more})
+    return shape_of(tensor, batch=batch, **{"guests": guests, **kwargs})
 
 
 def with_rules(shape, **rules):

@@ -19,8 +19,8 @@ GUEST = Check(RecoveryKind.REDUCED_TP, StepResult(6, 1.0, 1.0, 64), has_other_la
 SAME = Check(RecoveryKind.SAME_LAYOUT, GUEST.known)
 
 
-def seen(precision="float32", loss=1.0, norm=1.0, tokens=64, **more):
-    return Evidence(StepResult(6, loss, norm, tokens), precision, **more)
+def seen(precision="float32", loss=1.0, norm=1.0, tokens=64, **kwargs):
+    return Evidence(StepResult(6, loss, norm, tokens), precision, **kwargs)
 
 
 def outcome(first, second=None, check=GUEST, **options):
@@ -86,8 +86,8 @@ def after_attempts(in_place, *in_new_processes, check=GUEST, **options):
     return f"{latest['in_place'].outcome} {latest[check.kind].outcome}"
 
 
-def norms(*values, **more):
-    return [seen(norm=value, **more) for value in values]
+def norms(*values, **kwargs):
+    return [seen(norm=value, **kwargs) for value in values]
 
 
 IN_PLACE = {
@@ -153,9 +153,9 @@ def test_a_small_loss_term_that_is_doubled_in_place_shows_in_bfloat16():
     assert after_attempts(wrong, seen("bfloat16", 0.999), check=check) == "not_verified verified"
 
 
-def noisy(random, loss_noise, norm_noise, scale=1, **more):
+def noisy(random, loss_noise, norm_noise, scale=1, **kwargs):
     loss, norm = 3 * random.gauss(1, loss_noise), scale * random.gauss(1, norm_noise)
-    return seen("bfloat16", loss, norm, **more)
+    return seen("bfloat16", loss, norm, **kwargs)
 
 
 def share_of_restarts(loss_noise, norm_noise, trials=2000):

@@ -34,11 +34,11 @@ CPU = torch.device("cpu")
 class MemoryMeter(TorchDispatchMode):
     """The most bytes that tensors made inside it held at once; `given` were there before."""
 
-    def __init__(self, *given: Tensor) -> None:
+    def __init__(self, *args: Tensor) -> None:
         super().__init__()
         self._storages: dict[int, Any] = {}
         self.peak = 0
-        for each in given:
+        for each in args:
             self._watch(each)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

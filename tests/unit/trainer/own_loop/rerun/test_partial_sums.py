@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from everstep.ntp.uneven.comm.partial_sums import LARGE, PartialSums, Trace
 
 
-def traced(*given: torch.Tensor, again: bool = False) -> Trace:
+def traced(*args: torch.Tensor, again: bool = False) -> Trace:
     sums = PartialSums()
     sums.begin(again)
-    for tensor in given:
+    for tensor in args:
         sums.gave(tensor)
     return sums.trace()
 

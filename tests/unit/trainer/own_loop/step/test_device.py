@@ -22,7 +22,7 @@ def test_what_starts_the_driver_is_found_out_in_another_process(monkeypatch):
     monkeypatch.setattr(
         ctypes,
         "CDLL",
-        lambda name, **how: driver if "cuda" in str(name) else load_library(name, **how),
+        lambda name, **kwargs: driver if "cuda" in str(name) else load_library(name, **kwargs),
     )
     assert may_precede_fork(lambda: None)
     assert not may_precede_fork(lambda: started.append(True))
