@@ -27,7 +27,7 @@ from statistics import median, quantiles
 
 from benchmarks.lib.common import run_main
 from everstep.elastic.linux.system_calls import memfd_create
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.snapshots.client import SnapshotWriter
 from everstep.elastic.snapshots.commits import SLOTS
 from everstep.elastic.snapshots.server import SnapshotServer
@@ -77,7 +77,7 @@ def measure_copies(size: int, rounds: int) -> dict[str, list[float]]:
     """Return the seconds that each method took to transfer `size` bytes, in each round."""
     with ExitStack() as stack:
         servers = {node: stack.enter_context(listening(serve_snapshots, node)) for node in (0, 1)}
-        plan = SnapshotPlan(servers=servers, buddies={0: 1, 1: 0})
+        plan = MegatronPlan(servers=servers, buddies={0: 1, 1: 0})
         writer = stack.enter_context(closing(SnapshotWriter(plan, 0, TOKEN, 1, 0, 1)))
         port = int(stack.enter_context(listening(receive_bare, size)).rpartition(":")[2])
         bare = stack.enter_context(socket.create_connection((HOST, port)))

@@ -175,7 +175,10 @@ class Probe:
 
 
 def _probed_worker(connection: Connection, spec: WorkerSpec) -> None:
-    from everstep.trainer.script import snapshot as user_code
+    try:
+        user_code = import_module("everstep.trainer.script.code_archive")
+    except ModuleNotFoundError:  # It has another name in the releases up to 0.7.0.
+        user_code = import_module("everstep.trainer.script.snapshot")
 
     run_script = user_code.run_script
     snapshots = import_module("everstep.trainer.megatron_loop.snapshots")

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from everstep.elastic.linux.system_calls import memfd_create
-from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
 from everstep.elastic.snapshots.checksums import blocks_of, digest
 from everstep.elastic.snapshots.client import SnapshotReader, SnapshotWriter
 from everstep.elastic.snapshots.server import SnapshotServer
@@ -48,7 +48,7 @@ LAYER = [HIDDEN * rows for rows in (1, 3 * HIDDEN, HIDDEN, 1, 4 * HIDDEN, 4 * HI
 def serve(parent: Connection, largest: int) -> None:
     """Hold a snapshot of each size, and send as many bare bytes as a client asks for."""
     address = SnapshotServer(0, TOKEN, print).start(HOST)
-    writer = SnapshotWriter(SnapshotPlan(servers={0: address}, buddies={}), 0, TOKEN, 1, 0, 1)
+    writer = SnapshotWriter(MegatronPlan(servers={0: address}, buddies={}), 0, TOKEN, 1, 0, 1)
     for step, share in enumerate(SHARES):
         tensors = [torch.empty(count, device="meta") for count in _counts(share * largest)]
         entries, size = lay_out(_regions(tensors))
@@ -81,7 +81,7 @@ def report(served: str, largest: int, rounds: int) -> None:
         for step, share in enumerate(SHARES):
             counts = list(_counts(share * largest))[len(state) :]
             state += [torch.zeros(count, device="cuda") for count in counts]
-            plan = SnapshotPlan(
+            plan = MegatronPlan(
                 servers={0: address}, buddies={}, restore=SnapshotId(1, step), holders=((0,),)
             )
             ways = partial(_restore, plan, state), partial(_receive, bare, buffer, state)
@@ -99,7 +99,7 @@ def report(served: str, largest: int, rounds: int) -> None:
     print("The memory of an emulated GPU counts as host memory too.")
 
 
-def _restore(plan: SnapshotPlan, state: Sequence[Tensor]) -> float:
+def _restore(plan: MegatronPlan, state: Sequence[Tensor]) -> float:
     began = time.perf_counter()
     with closing(SnapshotReader(plan, 1, TOKEN)) as reader:
         Restore(reader, 0, 1).read(_regions(state))

@@ -505,11 +505,11 @@ class AgentMachine:
         ):
             plan = self._held.pop(0)
             if self._plans.add(plan):
-                snapshots = (plan.plan if isinstance(plan, Adopt) else plan).snapshots
-                if snapshots is not None:
-                    if not snapshots.in_place:
+                megatron_plan = (plan.plan if isinstance(plan, Adopt) else plan).megatron
+                if megatron_plan is not None:
+                    if not megatron_plan.in_place:
                         self._staying = frozenset()
-                    kept = snapshots.restore, snapshots.fallback
+                    kept = megatron_plan.restore, megatron_plan.fallback
                     effects.append(events.KeepSnapshot(generation_of(plan), *kept))
                 effects.append(self._send_to_ready(plan))
         return effects

@@ -36,7 +36,7 @@ from everstep.elastic.protocol.journal.requests import (
     UpdateSkippedEntry,
 )
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, Update, UpdateChecked, UpdateRequested
 from everstep.ntp.layout.ranges import Range
@@ -88,7 +88,7 @@ class Updates(ABC):
         """The first error of that trial, and its traceback if there is one."""
 
     @abstractmethod
-    def _updates_in(self, plan: Plan) -> Plan | SnapshotPlan:
+    def _updates_in(self, plan: Plan) -> Plan | MegatronPlan:
         """Return the part of `plan` that stores its `update` and its `trial`."""
 
     @abstractmethod

@@ -72,17 +72,17 @@ async def stored_status(
     newest = trained or last
     slow = max((note for note in reports if isinstance(note, UserCodeSlow)), key=at, default=None)
     condition, reason = _condition(snapshot, plan, leader is not None, newest, now)
-    loop = "megatron" if obstacles or (plan and plan.snapshots) else "everstep"
+    loop = "megatron" if obstacles or (plan and plan.megatron) else "everstep"
     is_slow = slow and now - slow.at < SILENT_SECONDS and (newest is None or newest.at < slow.at)
     if slow and is_slow and condition not in ENDED:
         condition = Condition(slow.activity)
         reason = describe_wait(slow, loop)
     placed = {assignment.member for assignment in plan.placement} if plan is not None else set()
-    snapshots = plan.snapshots if plan is not None else None
+    megatron_plan = plan.megatron if plan is not None else None
     asked = snapshot.scale if snapshot.scale and snapshot.scale.wanted else None
     record = snapshot.record
-    why_no_guests = _why_no_guests(record, snapshots.why_no_guests if snapshots else "")
-    verdicts = snapshots.verdicts if snapshots else ()
+    why_no_guests = _why_no_guests(record, megatron_plan.why_no_guests if megatron_plan else "")
+    verdicts = megatron_plan.verdicts if megatron_plan else ()
     if obstacles is not None:
         reduced_tp = why_no_guests or obstacles.reduced_tp
         obstacles = replace(obstacles, reduced_tp=reduced_tp).after(record.bans)
@@ -123,7 +123,7 @@ async def stored_status(
         leader=leader.decode() if leader is not None else None,
         standbys=tuple(name for name in sorted(names) if name.encode() != leader),
         loop=loop,
-        snapshot_copies=None if snapshots is None else 2 if snapshots.buddies else 1,
+        snapshot_copies=None if megatron_plan is None else 2 if megatron_plan.buddies else 1,
         guests=tuple(guests_of(plan)) if plan is not None else (),
         why_no_guests=why_no_guests,
         protection=obstacles.protection if obstacles else None,

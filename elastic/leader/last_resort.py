@@ -129,7 +129,7 @@ def with_discard_note(stop: Stop, stored: Sequence[StoreMessage]) -> Stop:
     plan = None
     with suppress(ValueError):
         plan = history_of(stored).newest()
-    if plan is None or plan.snapshots is None:
+    if plan is None or plan.megatron is None:
         return stop
     statuses = [it for node in stored if isinstance(node, NodeProgress) for it in node.statuses]
     steps = [(plan.generation, plan.resume_step - 1)]

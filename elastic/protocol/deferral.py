@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 
 
 class TwoSizes(NamedTuple):
@@ -37,7 +37,7 @@ class Deferral(NamedTuple):
     """The exceptions in order, each with its last step."""
 
     @classmethod
-    def of(cls, plan: SnapshotPlan) -> Deferral:
+    def of(cls, plan: MegatronPlan) -> Deferral:
         """Return what a plan defers."""
         before = tuple((last, TwoSizes(*sizes)) for last, *sizes in plan.deferred_before)
         return cls(TwoSizes(plan.deferred, plan.caught_up), before)

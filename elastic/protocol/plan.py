@@ -27,7 +27,7 @@ from everstep.elastic.checkpoint.manifest import CheckpointId, Tier
 from everstep.elastic.checkpoint.node_local import CheckpointSource
 from everstep.elastic.protocol.anomalies import AnomalyKind, WrongRun
 from everstep.elastic.protocol.kept_gradients import KeptGradients, LocalBatch
-from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
+from everstep.elastic.protocol.snapshots import Guest, MegatronPlan
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.elastic.protocol.updates import Update
 from everstep.health.events import DeviceId
@@ -244,7 +244,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     ep_groups: EpGroups | None = msgspec.field(default=None, name="teams")
     """The job's expert-parallel and context-parallel (CP) groups, if any. The replicas of a CP
     group compute their local batches together."""
-    snapshots: SnapshotPlan | None = None
+    megatron: MegatronPlan | None = msgspec.field(default=None, name="snapshots")
     """The additional fields for Megatron's loop, on which no state moves between workers."""
     full_replicas: int = 0
     """The job's current size in replicas, or 0 if that is both its initial and its largest size."""
@@ -298,7 +298,7 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
                 ref.slot in replicas.get(ref.replica, ()) for ref in left
             ),
             "each replica has a local batch": len(self.batch_split) == len(replicas)
-            and min(self.batch_split) >= (self.ep_groups is None and self.snapshots is None),
+            and min(self.batch_split) >= (self.ep_groups is None and self.megatron is None),
             "state has a source if and only if it is not newly initialized": (
                 self.source_layout is None
             )
@@ -343,10 +343,10 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
             del encoded["first_sample"]
         if self.ep_groups is None:
             del encoded["teams"]
-        if self.snapshots is None:
+        if self.megatron is None:
             del encoded["snapshots"]
         else:
-            encoded["snapshots"] = self.snapshots.digested
+            encoded["snapshots"] = self.megatron.digested
         if not self.full_replicas:
             del encoded["full_replicas"]
         if not self.most_replicas and not self.source_holders:
@@ -424,12 +424,12 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
     @property
     def guests(self) -> tuple[Guest, ...]:
         """The reduced-TP replicas that run outside Megatron's torch.distributed world."""
-        return self.snapshots.guests if self.snapshots else ()
+        return self.megatron.guests if self.megatron else ()
 
     @property
     def is_in_place(self) -> bool:
         """Whether some ranks on Megatron's loop have already run the script in their process."""
-        return self.snapshots is not None and self.snapshots.in_place
+        return self.megatron is not None and self.megatron.in_place
 
     def guest_of(self, replica: int) -> Guest | None:
         """Return the group of reduced-TP replicas that `replica` belongs to, or None."""
@@ -480,10 +480,10 @@ class Plan(Decision, frozen=True, array_like=True, kw_only=True, dict=True):
 
         Full-TP replicas share Megatron's world, and each group of reduced-TP replicas has its own.
         """
-        assert self.snapshots is not None
+        assert self.megatron is not None
         guest = self.guest_of(place.replica)
         replicas = guest.replicas if guest else self.full_tp_replicas
-        adjacent = self.snapshots.adjacent_replicas or len(replicas)
+        adjacent = self.megatron.adjacent_replicas or len(replicas)
         block, within = divmod(self._numbers_in_world[place.replica], adjacent)
         row = (block * self.stages_of(place.replica) + place.stage) * adjacent + within
         active = self.layout.replica(place.replica).active

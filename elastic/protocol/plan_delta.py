@@ -19,7 +19,7 @@ import msgspec
 
 from everstep.elastic.protocol.kept_gradients import Kept, KeptGradients
 from everstep.elastic.protocol.plan import Decision, Plan
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.topology import Assignment
 from everstep.elastic.protocol.updates import Update
 from everstep.ntp.layout.geometry import ParallelLayout, ReplicaLayout
@@ -67,7 +67,7 @@ class PlanChange(Decision, frozen=True, tag="PlanChange", array_like=True, kw_on
     """The gradients that are reused from an interrupted step, encoded relative to the base plan."""
     draws_by_counters: bool = False
     first_sample: int | None = None
-    snapshots: SnapshotPlan | None = None
+    megatron: MegatronPlan | None = None
     full_replicas: int = 0
     most_replicas: int = 0
     source_holders: Holders = ()
@@ -105,7 +105,7 @@ def difference(base: Plan, plan: Plan) -> PlanChange | None:
         kept_gradients=_kept_gradients_change(base, plan),
         draws_by_counters=plan.draws_by_counters,
         first_sample=plan.first_sample,
-        snapshots=plan.snapshots,
+        megatron=plan.megatron,
         full_replicas=plan.full_replicas,
         most_replicas=plan.most_replicas,
         source_holders=plan.source_holders,
@@ -141,7 +141,7 @@ def changed(base: Plan, change: PlanChange) -> Plan:
         draws_by_counters=change.draws_by_counters,
         first_sample=change.first_sample,
         ep_groups=base.ep_groups,
-        snapshots=change.snapshots,
+        megatron=change.megatron,
         full_replicas=change.full_replicas,
         most_replicas=change.most_replicas,
         source_holders=change.source_holders,

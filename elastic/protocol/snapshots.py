@@ -73,7 +73,7 @@ class Guest(msgspec.Struct, frozen=True, array_like=True):
     """The virtual stages of each of those `stages`."""
 
 
-class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
+class MegatronPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The additional fields of a plan for Megatron's loop."""
 
     servers: dict[int, str]
@@ -153,7 +153,7 @@ class SnapshotPlan(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """These two replace `microbatch_group` and `recomputed` in such a step."""
     checked_changes: tuple[str, ...] = ()
     """The changes to the script's model that `verdicts` cover, such as fewer stages."""
-    without: dict[str, str] = msgspec.field(default_factory=dict)
+    banned_features: dict[str, str] = msgspec.field(default_factory=dict)
     """The features that are banned for bugs, as `ScriptRaised` names them, with the reasons."""
     reads_other_copies: bool = False
     """Whether a rank prefers the copy of a shard that it would normally try last."""

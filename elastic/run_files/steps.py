@@ -182,7 +182,7 @@ class StepAssembler:
         undone = range(step, max([self._after, *self._reports]) + 1)
         # An iteration that Megatron has skipped was never trained.
         before = self._plans.get(max((n for n in self._plans if n < generation), default=0))
-        void = len(undone) - (sum(map(before.skips, undone)) if before and before.snapshots else 0)
+        void = len(undone) - (sum(map(before.skips, undone)) if before and before.megatron else 0)
         # Steps after the last pending one may still be reported by the ranks that load them.
         kept = [pending for pending in self._reports if pending < step]
         earlier = self._assemble(max(kept)) if kept else []
@@ -208,7 +208,7 @@ class StepAssembler:
             for generation in sorted(self._plans)
             if generation > report.generation
         )
-        return next((p for p in later if p.snapshots and report.step < p.resume_step), None)
+        return next((p for p in later if p.megatron and report.step < p.resume_step), None)
 
     def _is_due(self, step: int) -> bool:
         reports = self._reports[step]
@@ -251,7 +251,7 @@ class StepAssembler:
             degrees=plan.degrees(),
             at=max(report.at for report in reports),
             valid_seconds=max(report.valid_seconds for report in valid),
-            slowest=self._slowest(plan) if plan.snapshots is None else None,
+            slowest=self._slowest(plan) if plan.megatron is None else None,
             save_seconds=max(report.save_seconds for report in valid),
             peak_memory_bytes=max(peaks) or None,
         )

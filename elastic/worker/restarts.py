@@ -289,10 +289,10 @@ class Restarts:
         return []
 
     def _adopt(self, plan: Plan, now: float) -> list[Effect]:
-        assert plan.snapshots is not None
-        is_usable = plan.is_in_place and plan.snapshots.command == self._command
+        assert plan.megatron is not None
+        is_usable = plan.is_in_place and plan.megatron.command == self._command
         self._planned = plan.generation
-        self._command = plan.snapshots.command
+        self._command = plan.megatron.command
         # The order to stop for a later plan may have overtaken this one.
         if plan.generation >= self._generation:
             self._generation = plan.generation
@@ -377,8 +377,8 @@ class Restarts:
         return [message]
 
     def _begin_phase(self, plan: Plan, now: float) -> None:
-        if plan.snapshots is not None and plan.is_in_place:
-            self._late_at = now + plan.snapshots.stage_seconds
+        if plan.megatron is not None and plan.is_in_place:
+            self._late_at = now + plan.megatron.stage_seconds
 
     def _report_start(self, run: _Run) -> list[Effect]:
         took = self._leave_took

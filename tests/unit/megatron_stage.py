@@ -276,7 +276,7 @@ class MegatronStage:
         """All agents answer. After a repeated error, they write the snapshot and wait."""
         writes, retries = len(self.sent(WriteSnapshot)), len(self.entries("retry"))
         self.answer()
-        if len(self.sent(WriteSnapshot)) > writes and not self.plan.snapshots.saves_first:
+        if len(self.sent(WriteSnapshot)) > writes and not self.plan.megatron.saves_first:
             self.write_snapshot()
         for retry in self.entries("retry")[retries:]:
             self.wait(retry["seconds"])
@@ -304,7 +304,7 @@ class MegatronStage:
     def run(self) -> None:
         """All ranks start, and commit a snapshot of their own if they loaded one."""
         plan = self.plan
-        if plan.snapshots.restore is not None:
+        if plan.megatron.restore is not None:
             self.memory.clear()
             self.snapshot(plan.resume_step - 1)
         for member in self.ranks:
@@ -312,7 +312,7 @@ class MegatronStage:
             self.report(member.device.node, *done)
 
     def snapshot(self, step: int, *, copied: bool = True) -> None:
-        buddies, snapshot = self.plan.snapshots.buddies, SnapshotId(self.plan.generation, step)
+        buddies, snapshot = self.plan.megatron.buddies, SnapshotId(self.plan.generation, step)
         for rank, member in enumerate(self.ranks[: len(self.plan.whole_placement)]):
             node = member.device.node
             for holder in (node, buddies.get(node, node) if copied else node):
@@ -333,7 +333,7 @@ class MegatronStage:
 
     def check(self, result: StepResult) -> bool:
         """The ranks judge a step, and return whether they stop. A second step has equal values."""
-        check, earlier = self.plan.snapshots.check, self.plan.snapshots.verdicts
+        check, earlier = self.plan.megatron.check, self.plan.megatron.verdicts
         seen, second_step = Evidence(result, "float32"), None
         own, *others = judge(check, seen, earlier)
         if dispute := find_dispute(check, seen, earlier, own):

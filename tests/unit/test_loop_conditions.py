@@ -18,7 +18,7 @@ ASKS = re.compile(
     | (==|!=)\ [\w.]*\bloop\b
     | \bcase\ .*"loop":
     | \bshape\.megatron\b
-    | \b(plan|self)\.snapshots\ is\b
+    | \b(plan|self)\.megatron\ is\b
     | "(everstep|megatron)"\ if\b
     | \bisinstance\(.*\b(Megatron|Own)\w*(Loop|Start|Job)\b
     """,
@@ -78,7 +78,7 @@ def test_only_the_listed_files_ask_which_loop_runs() -> None:
         'if config.script.loop == "megatron":',
         "if begun != config.script.loop:",
         "if run.shape.megatron is not None:",
-        "if plan.snapshots is None:",
+        "if plan.megatron is None:",
         "if isinstance(found, MegatronStart):",
     ],
 )

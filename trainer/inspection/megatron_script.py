@@ -49,7 +49,7 @@ from everstep.trainer.megatron_loop.adapter.tripwires import NoHooks, ReadFailed
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.megatron_loop.worker.shared_imports import may_share_megatron
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import Exec, on_exec
 from everstep.trainer.script.plain_load import PlainLoad
 from everstep.trainer.script.tracebacks import users_traceback
@@ -93,7 +93,7 @@ def resume(kept: int) -> NoReturn:
     with Connection(kept) as file:
         state, code = file.recv()
     if code is not None:
-        snapshot.switch_to(code)
+        code_archive.switch_to(code)
     tolerate_missing_triton()
     _Read.run(state)
 
@@ -156,7 +156,7 @@ class _Read:
 
     def _exec(self, made: Exec) -> NoReturn:
         kept = Connection(memfd_create("read"))
-        kept.send((self, snapshot.current()))
+        kept.send((self, code_archive.current()))
         os.lseek(kept.fileno(), 0, os.SEEK_SET)
         for descriptor in kept.fileno(), self.process.keeper:
             os.set_inheritable(descriptor, True)
@@ -263,7 +263,7 @@ def _flags(
         notes.append(f"Each recovery waits for the script to import Megatron, because {why}.")
     missing = installation.missing_here(args)
     path = tuple(map(str, sys.path))
-    start = snapshot.Start(found.variables, execs, shares_megatron=may_share_megatron())
+    start = code_archive.Start(found.variables, execs, shares_megatron=may_share_megatron())
     return Flags(
         facts.settings, notes, (), path, missing, imports, start=start, supplied=found.supplied
     )

@@ -28,7 +28,7 @@ from everstep.trainer.model.own_loop.metadata import Answer, file_digest
 from everstep.trainer.model.own_loop.provider import definition_of, settings_of
 from everstep.trainer.model.own_loop.request import Request
 from everstep.trainer.model.reader import READING
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 
 def main(preload: Sequence[str]) -> None:
@@ -58,7 +58,7 @@ def reply(function: str, question: bytes, _doing: str = "") -> bytes:
     If the function fails, the pair is the error message and a boolean, which is true if the
     exception was `Inconclusive`.
     """
-    snapshot.install()
+    code_archive.install()
     tolerate_missing_triton()
     # A script on Megatron's loop chooses its Megatron itself, and may have none.
     if not function.startswith(f"{READING}:"):
@@ -103,7 +103,7 @@ def _measured(request: Request) -> Answer:
     files = {
         path: file_digest(path)
         for name, module in list(sys.modules.items())
-        if snapshot.exists(path := getattr(module, "__dict__", {}).get("__file__") or "")
+        if code_archive.exists(path := getattr(module, "__dict__", {}).get("__file__") or "")
         and (
             name.partition(".")[0] == package
             or (name not in before and not path.startswith((sys.prefix, sys.base_prefix)))

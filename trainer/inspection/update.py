@@ -38,8 +38,8 @@ from everstep.trainer.inspection.read_process import MAY_CREATE_FILES
 from everstep.trainer.launch.job_code import open_script
 from everstep.trainer.launch.megatron.flags import Flags, config_of_flags, keeping_save, read_flags
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.script import code_changes, snapshot, user_files
-from everstep.trainer.script.snapshot import Snapshot
+from everstep.trainer.script import code_archive, code_changes, user_files
+from everstep.trainer.script.code_archive import Snapshot
 
 MAX_CODE_BYTES: Final = 400_000
 """The size limit of the code in an `everstep update`. A controller's plan may hold two updates, and
@@ -69,7 +69,7 @@ def check_update(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
 
 def _checked(started_with: RunConfig, order: CheckUpdate) -> UpdateChecked:
     request = order.request
-    first_code = snapshot.current()
+    first_code = code_archive.current()
     assert first_code is not None, "Every script has a snapshot."
     config = updated(started_with, order.current)
     code = code_changes.with_changes(first_code, order.current.files if order.current else b"")
@@ -143,7 +143,7 @@ def _misread(running: RunConfig, code: Snapshot) -> dict[str, Any]:
         return {}
     script = running.script.called
     assert script is not None
-    snapshot.hold(code)
+    code_archive.hold(code)
     read = config_of_flags(script, _flags(script, running))
     return {name: value_of(read, name) for name in (*FROM_FLAGS, *BY_FLAGS)}
 
@@ -163,13 +163,13 @@ def _read(
     """
     script = asked.script.called
     assert script is not None
-    snapshot.release()
+    code_archive.release()
     # The cached finders see the directories as they were when the job started.
     sys.path_importer_cache.clear()
     if keeps_code:
-        snapshot.hold(code)
+        code_archive.hold(code)
     open_script(script)
-    new_code = snapshot.current()
+    new_code = code_archive.current()
     assert new_code is not None
     _check_syntax(code, new_code)
     flags = _flags(script, asked)

@@ -74,7 +74,7 @@ from everstep.trainer.launch.loop import Prepared
 from everstep.trainer.launch.loops import loop_of
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 SINFO_SECONDS = 15.0
 """The time between two questions to Slurm about the nodes that have not come yet."""
@@ -425,7 +425,7 @@ class Rendezvous:
             address = str(socket.getaddrinfo(host, 0)[0][4][0])
             self._info = replace(
                 info,
-                is_unread=bool(config.megatron.why_no_hooks or snapshot.is_guessed()),
+                is_unread=bool(config.megatron.why_no_hooks or code_archive.is_guessed()),
                 host=address,
                 addresses=tuple(interfaces()),
                 ports=(reserved_port(address), reserved_port(address)),

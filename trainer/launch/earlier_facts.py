@@ -10,7 +10,7 @@ from typing import Any
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.ntp.layout.model_metadata import ModelRefused
-from everstep.trainer.script import snapshot, user_files
+from everstep.trainer.script import code_archive, user_files
 from everstep.trainer.script.libraries import libraries_digest
 
 
@@ -25,7 +25,7 @@ def settings_that_hold(run_dir: Path) -> Mapping[str, Any]:
 def _is_same_code(run_dir: Path, script: Mapping[str, Any]) -> bool:
     try:
         # A launch without hooks stores no code, so this is the code in which they failed.
-        failed = snapshot.read_archive(run_dir / CODE_FILE)
+        failed = code_archive.read_archive(run_dir / CODE_FILE)
         # The search path may now lead to another checkout.
         found = user_files.of_script(script["path"], script.get("module"))
     except (OSError, ModelRefused):

@@ -14,7 +14,7 @@ from everstep.elastic.store.job_address import trust
 from everstep.trainer.config.file import ConfigError, overridden
 from everstep.trainer.config.megatron_defaults import CHECKPOINT
 from everstep.trainer.launch.job_file import JobFile
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 T = TypeVar("T")
 
@@ -45,11 +45,11 @@ def trust_store(given: Mapping[str, Any]) -> None:
 
 def read_with_code(watch: StartWatch, read: Callable[[], T]) -> T:
     """Read a job through an outage, and keep no copy of its code that a failed try has made."""
-    had_code = snapshot.ARCHIVE in os.environ
+    had_code = code_archive.ARCHIVE in os.environ
 
     def read_afresh() -> T:
         if not had_code:
-            snapshot.release()
+            code_archive.release()
         return read()
 
     def read_twice_if_it_hangs() -> T:

@@ -26,7 +26,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.config.bridged import BRIDGE_MODEL
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
-from everstep.trainer.script import snapshot, user_files
+from everstep.trainer.script import code_archive, user_files
 
 STORE_SECONDS = 10.0
 """The time that a process waits for the key-value store to tell whether its job is already running.
@@ -36,17 +36,17 @@ STORE_SECONDS = 10.0
 def open_script(script: Script) -> None:
     """Take a snapshot of a script's source code before it first runs. Raises ModelRefused."""
     keep_script(script)
-    if not snapshot.exists(script.path):
+    if not code_archive.exists(script.path):
         raise ModelRefused(f"{script.path} is not a file. Give the path of a Python script.")
 
 
 def keep_script(script: Script) -> None:
     """Snapshot a script's source before it first runs, unless this process has a code snapshot."""
-    if not _has(snapshot.absolute(script.path)):
-        snapshot.release()
+    if not _has(code_archive.absolute(script.path)):
+        code_archive.release()
         # An unreadable script is reported when it is run.
         with raising_only_outages():
-            snapshot.hold(user_files.of_script(script.path, script.module))
+            code_archive.hold(user_files.of_script(script.path, script.module))
 
 
 def keep_code(config: RunConfig) -> None:
@@ -54,29 +54,29 @@ def keep_code(config: RunConfig) -> None:
     if script := config.script.called:
         keep_script(script)
     elif not (provider := config.model.provider) or provider == BRIDGE_MODEL:
-        snapshot.release()
+        code_archive.release()
     elif not _has(entry := f"{provider} in {Path.cwd()}"):
-        snapshot.hold(user_files.of_module(entry, provider.partition(":")[0]))
+        code_archive.hold(user_files.of_module(entry, provider.partition(":")[0]))
 
 
 def final_code(
     files: Iterable[str],
     search_path: Sequence[str],
-    imports: Sequence[snapshot.Import] = (),
-    start: snapshot.Start | None = None,
+    imports: Sequence[code_archive.Import] = (),
+    start: code_archive.Start | None = None,
 ) -> Code | None:
     """Add the imported modules to the snapshot of the user's code, and return the job's `Code`.
 
     Returns None if the job has no user code. `files` are the modules that the code imported in its
     test run, `search_path` was its `sys.path`, and `imports` are those that may be preloaded.
     """
-    if (kept := snapshot.current()) is None:
+    if (kept := code_archive.current()) is None:
         return None
     if not kept.is_complete:
         kept = user_files.completed(kept, files, search_path, imports)
         kept = replace(kept, start=start or kept.start)
     kept = kept.with_values_of(imports)
-    path = snapshot.hold(kept)
+    path = code_archive.hold(kept)
     stored = kept.storable()
     return Code(kept.digests(), path, kept.readers, b"" if stored == kept else stored.archive())
 
@@ -85,7 +85,7 @@ def join_allocation(run_dir: Path) -> None:
     """Use the code snapshot of the Slurm or torchrun job that is running in `run_dir`."""
     with raising_only_outages():
         if not _has_complete_snapshot():
-            _use(snapshot.read_archive(run_dir / CODE_FILE), run_dir)
+            _use(code_archive.read_archive(run_dir / CODE_FILE), run_dir)
 
 
 def join_stored_job(config: RunConfig, run_dir: Path) -> None:
@@ -95,7 +95,7 @@ def join_stored_job(config: RunConfig, run_dir: Path) -> None:
     """
     with raising_only_outages():
         if (config.script.path or config.model.provider) and not _has_complete_snapshot():
-            saved = snapshot.read_archive(run_dir / CODE_FILE)
+            saved = code_archive.read_archive(run_dir / CODE_FILE)
             if saved.digests() == _running_digests(config):
                 _use(saved, run_dir)
 
@@ -126,7 +126,7 @@ def _running_digests(config: RunConfig) -> Mapping[str, str] | None:
 
 
 def _has(entry: str) -> bool:
-    kept = snapshot.current()
+    kept = code_archive.current()
     return kept is not None and kept.entry == entry
 
 
@@ -135,12 +135,12 @@ def _has_complete_snapshot() -> bool:
 
     The copy may have been inherited from the parent process.
     """
-    kept = snapshot.current()
+    kept = code_archive.current()
     return kept is not None and kept.is_complete
 
 
-def _use(saved: snapshot.Snapshot, run_dir: Path) -> None:
-    snapshot.hold(saved)
+def _use(saved: code_archive.Snapshot, run_dir: Path) -> None:
+    code_archive.hold(saved)
     if edited := [
         name for name, path in saved.imported.items() if _read(path) != saved.files[path]
     ]:

@@ -44,7 +44,7 @@ from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.prepare import RunRefused, prepare
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import Resumable
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.views.job_output import notifier, shown_job
 
 PASSWORD = "EVERSTEP_STORE_PASSWORD"
@@ -69,7 +69,7 @@ def run_job(
     outlive_terminal()
     with contextlib.ExitStack() as holding:
         code = holding.enter_context(contextlib.ExitStack())
-        code.callback(snapshot.release)
+        code.callback(code_archive.release)
         watch = StartWatch([run_dir], config.checkpoint.timeout_seconds)
         watch.also_needs(config.checkpoint.location)
         starting = holding.enter_context(contextlib.ExitStack())
@@ -177,7 +177,7 @@ def _run_on_etcd(run: RunSpec, config: RunConfig, listener: Listener) -> RunResu
     environment = {PASSWORD: password.get_secret_value()} if password is not None else {}
     if run.code is not None:
         # In a private network, the children have another user namespace and cannot read our memory.
-        environment[snapshot.ARCHIVE] = str(run.run_dir.absolute() / CODE_FILE)
+        environment[code_archive.ARCHIVE] = str(run.run_dir.absolute() / CODE_FILE)
     shared = [str(run.run_dir / "config.yaml"), "--run-dir", str(run.run_dir)]
     if password is not None:
         shared += ["--set", f"store.password_env={PASSWORD}"]

@@ -27,7 +27,7 @@ from everstep.trainer.launch.megatron.source_search import names_a_loop
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.launch.resume import has_everstep_checkpoints, loop_of_run
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.weights.find_checkpoint import newest_checkpoint
 
 NO_GPUS: Final = "this machine has no GPUs"
@@ -183,7 +183,7 @@ def _new_job(command: Command) -> ScriptJob:
 
 def _with_own_training(command: Command) -> ScriptJob | None:
     """Return the job of a script that trains by itself, which only Megatron's read can stop."""
-    if (code := snapshot.current()) is not None and not names_a_loop(code):
+    if (code := code_archive.current()) is not None and not names_a_loop(code):
         with suppress(ModelRefused, ConfigError):
             if (job := command.on("megatron")).config.megatron.why_no_hooks:
                 return job

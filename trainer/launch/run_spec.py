@@ -16,7 +16,7 @@ from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_v
 from everstep.trainer.config.payload import Payload
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.model.job_shape import job_shape
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 
 def common_spec(
@@ -35,7 +35,7 @@ def common_spec(
         health=config.health,
         faults=faults,
         run_dir=run_dir,
-        worker_main=partial(snapshot.run_installed, code.archive, main) if code else main,
+        worker_main=partial(code_archive.run_installed, code.archive, main) if code else main,
         preload=(),
         payload=payload.model_dump_json(),
         checkpoint=payload.config.checkpoint,
@@ -50,7 +50,7 @@ def common_spec(
 
 def _secrets(config: RunConfig) -> frozenset[str]:
     secrets = secrets_of_config(config.model_dump())
-    code = snapshot.current()
+    code = code_archive.current()
     for each in code.imports if code else ():
         secrets |= secrets_of_variables(each.variables)
     return frozenset(secrets)

@@ -12,7 +12,7 @@ import msgspec
 from everstep.elastic.run_files.redaction import redacted
 from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.trainer.model import reader
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 Result = TypeVar("Result")
 _TRANSIENT = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT)
@@ -54,7 +54,7 @@ def run_in_subprocess(
 def _ask(function: str, question: bytes, doing: str, *wrapper: str) -> bytes:
     activity = doing[:1].upper() + doing[1:]
     print(f"{activity}, which takes a few seconds.", file=sys.stderr, flush=True)
-    ended = reader.ask(function, question, snapshot.environment(), wrapper)
+    ended = reader.ask(function, question, code_archive.environment(), wrapper)
     answers = [line for line in ended.stdout.splitlines() if line.startswith((b"[null,", b'["'))]
     if ended.returncode or not answers:
         errors = redacted(ended.stderr.decode(errors="replace"))[-2000:]

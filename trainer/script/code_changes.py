@@ -10,7 +10,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from everstep.trainer.script.snapshot import Snapshot
+from everstep.trainer.script.code_archive import Snapshot
 
 MAX_DIFF_LINES = 200
 LINE_CHARACTERS = 200

@@ -25,8 +25,8 @@ from msgspec.structs import replace
 from everstep.elastic.config.limits import MAX_SCRIPT_BYTES, LimitExceeded, read_limited
 from everstep.elastic.linux.readers import readers_of
 from everstep.ntp.layout.model_metadata import ModelRefused
+from everstep.trainer.script.code_archive import Import, Snapshot, absolute, read_stamped
 from everstep.trainer.script.libraries import libraries_digest
-from everstep.trainer.script.snapshot import Import, Snapshot, absolute, read_stamped
 
 # Parsing a Megatron checkout would take seconds, and a match in a comment does no harm.
 _IMPORT: Final = re.compile(

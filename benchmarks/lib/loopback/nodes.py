@@ -126,11 +126,11 @@ def reads_memory(plan: Plan, step: int) -> bool:
 
 def assign(plan: Plan, nodes: dict[int, SyntheticNode]) -> None:
     """Tell each node its ranks, and the ranks whose snapshots it holds."""
-    assert plan.snapshots is not None and not plan.guests
+    assert plan.megatron is not None and not plan.guests
     for node in nodes.values():
         node.ranks, node.shards = [], []
     for place, member in plan.placement:
         number, rank = member.device.node, plan.megatron_rank(place)
         nodes[number].ranks.append((member, rank, place.replica))
-        for holder in {number, plan.snapshots.buddies.get(number, number)}:
+        for holder in {number, plan.megatron.buddies.get(number, number)}:
             nodes[holder].shards.append(rank)

@@ -17,7 +17,7 @@ from everstep.elastic.planning.job_shape import JobShape
 from everstep.elastic.planning.megatron.command_shape import command_shape, with_command
 from everstep.elastic.planning.megatron.full_replicas import rules_of
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.updates import Update
 
 
@@ -36,12 +36,12 @@ class CommandUpdates(Updates):
         """The latest update that has become permanent."""
         return self._current
 
-    def _updates_in(self, plan: Plan) -> SnapshotPlan:
-        assert plan.snapshots is not None
-        return plan.snapshots
+    def _updates_in(self, plan: Plan) -> MegatronPlan:
+        assert plan.megatron is not None
+        return plan.megatron
 
     def _with_updates(self, plan: Plan, update: Update | None, trial: Update | None) -> Plan:
-        return replace(plan, snapshots=replace(self._updates_in(plan), update=update, trial=trial))
+        return replace(plan, megatron=replace(self._updates_in(plan), update=update, trial=trial))
 
     def switch_shape(self, shape: JobShape, trial: Update | None = None) -> JobShape:
         """Return the job's `shape` for the command on `trial`, or else for the applied command."""

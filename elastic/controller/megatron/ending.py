@@ -169,7 +169,7 @@ class MegatronEnding:
         plan = job.plan
         if ending is None:
             return []
-        if plan is None or plan.snapshots is None:
+        if plan is None or plan.megatron is None:
             return self.finish(None)
         if not self._saves.is_on:
             # There is nothing to save, but the order to stop brings SIGTERM to a script's handler.
@@ -184,7 +184,7 @@ class MegatronEnding:
         extra_seconds = self._checkpoints.timeout_seconds if holds_on else 0.0
         if now >= ending.deadline + extra_seconds:
             return self.finish(None, "saving took too long")
-        is_urgent = ending.is_urgent and not plan.snapshots.saves_first
+        is_urgent = ending.is_urgent and not plan.megatron.saves_first
         is_late = self._is_short_of_time(now)
         if is_urgent and not (is_late or self._cannot_save):
             if request := self._requests.hurry(ending.reason, now):
@@ -194,17 +194,17 @@ class MegatronEnding:
         hurries = self._cannot_save or (is_exposed and (is_urgent or is_late))
         if hurries and not job.stops_at_once:
             return self.store(now) + job.announce(ending.reason, True, now)
-        is_saving = ending.asked_in == job.generation or plan.snapshots.saves_first
+        is_saving = ending.asked_in == job.generation or plan.megatron.saves_first
         if job.phases.is_plain_stop and self._states.takes_snapshots and not is_saving:
             return self._stop_ranks(now)
         if job.is_announced:
             return self.store(now)
-        if plan.snapshots.saves_first:
+        if plan.megatron.saves_first:
             seconds = job.limits.progress_initial_seconds + self._checkpoints.timeout_seconds
             is_late = now >= job.planned_at + seconds
             return self.halt(f"saving took more than {duration(seconds)}", now) if is_late else []
         # Ranks that are starting may not get to save before the deadline.
-        is_recovering = job.ran != job.generation and bool(plan.snapshots.holders)
+        is_recovering = job.ran != job.generation and bool(plan.megatron.holders)
         if ending.outcome in FINAL_OUTCOMES or is_recovering:
             return self.store(now) + job.announce(ending.reason, True, now)
         if job.ran == job.generation:

@@ -188,14 +188,14 @@ class FlakyGpus:
     def hand_to(self, plan: Plan, now: float) -> Plan:
         """Have the ranks of `plan` prepare for the next error, if one of their GPUs is suspect."""
         errors = self._errors(now)
-        if not errors or plan.snapshots is None:
+        if not errors or plan.megatron is None:
             return plan
         names = self._names()
         training = {names[it.device] for it in plan.members}
         is_spiky = now < self._spiky_until
         since = error_counts.suspicious_since(errors, training, has_spiky_data=is_spiky)
         until = 0.0 if since is None else since + self._seconds
-        return replace(plan, snapshots=replace(plan.snapshots, watch_until=until))
+        return replace(plan, megatron=replace(plan.megatron, watch_until=until))
 
 
 def groups_of(

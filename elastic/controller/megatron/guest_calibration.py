@@ -72,9 +72,9 @@ class GuestCalibration:
         """The clause that the next plan adds to its reason."""
         self._full_seconds = 0.0
         """The reference time of a step with all GPUs, or 0 if it is unknown."""
-        if job.plan is not None and job.plan.snapshots is not None:
-            self._full_seconds = job.plan.snapshots.full_step_seconds
-            self._set_slowdown(job.plan.snapshots.guest_slowdown)
+        if job.plan is not None and job.plan.megatron is not None:
+            self._full_seconds = job.plan.megatron.full_step_seconds
+            self._set_slowdown(job.plan.megatron.guest_slowdown)
 
     def record(self, report: StepDone) -> None:
         """Record the duration of a training step, excluding evaluation and checkpoint saves."""
@@ -112,16 +112,16 @@ class GuestCalibration:
         self._newest_step = -1
         self._finding = ""
         self._lengths = {}
-        assert plan.snapshots is not None
-        snapshots = replace(
-            plan.snapshots, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds
+        assert plan.megatron is not None
+        megatron_plan = replace(
+            plan.megatron, guest_slowdown=self._slowdown, full_step_seconds=self._full_seconds
         )
         if not finding and self._slowdown > 1:
             finding = (
                 f"guests were measured to take {self._slowdown:.2f} times their estimated time"
             )
         reason = f"{plan.reason}; {finding}" if finding else plan.reason
-        return replace(plan, snapshots=snapshots, reason=reason)
+        return replace(plan, megatron=megatron_plan, reason=reason)
 
     def calibrate(self, now: float) -> list[Effect]:
         """Compare the measured step time with the estimate, once for each plan.

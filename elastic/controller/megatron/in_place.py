@@ -65,7 +65,7 @@ class InPlace:
         plan = self._job.plan
         if why := rules_of(job.shape).why_new_processes:
             return why
-        if plan is None or plan.snapshots is None:
+        if plan is None or plan.megatron is None:
             return "the job is starting"
         if ban := self._policy.ban_of(Subject.IN_PLACE):
             if ban.recoveries is None:
@@ -128,31 +128,31 @@ class InPlace:
     def add_to_plan(self, plan: Plan, now: float) -> Plan:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
         job = self._job
-        snapshots = plan.snapshots
-        if snapshots is None or plan.members.isdisjoint(self._resting(now)):
+        megatron_plan = plan.megatron
+        if megatron_plan is None or plan.members.isdisjoint(self._resting(now)):
             return plan
         seconds = max(STAGE_STARTS * self.start_seconds, job.limits.quiesce_timeout_seconds)
-        if plan.checkpoint is not None or snapshots.folder:
+        if plan.checkpoint is not None or megatron_plan.folder:
             seconds += job.checkpoint_settings.timeout_seconds
-        return replace(plan, snapshots=replace(snapshots, in_place=True, stage_seconds=seconds))
+        return replace(plan, megatron=replace(megatron_plan, in_place=True, stage_seconds=seconds))
 
     @property
     def start_seconds(self) -> float:
         """The time that new processes last took from their plan to its first step."""
         job = self._job
         plan = self._job.plan
-        if plan is None or plan.snapshots is None:
+        if plan is None or plan.megatron is None:
             return 0.0
-        known = plan.snapshots.start_seconds
+        known = plan.megatron.start_seconds
         if plan.is_in_place:
             return known
         return self._pauses.latest or max(known, job.running_since - job.planned_at)
 
     def hand_to(self, plan: Plan) -> Plan:
         """Write the measured time of a start into the next `plan`, so that new leaders know it."""
-        if plan.snapshots is None or rules_of(self._job.shape).why_new_processes:
+        if plan.megatron is None or rules_of(self._job.shape).why_new_processes:
             return plan
-        return replace(plan, snapshots=replace(plan.snapshots, start_seconds=self.start_seconds))
+        return replace(plan, megatron=replace(plan.megatron, start_seconds=self.start_seconds))
 
 
 def _neighbors(plan: Plan, lost: Collection[Member], size: int) -> tuple[Member, ...]:

@@ -279,7 +279,7 @@ class MegatronJob(Job):
 
     @property
     def _loads_from_earlier_start(self) -> bool:
-        restore = self.plan.snapshots.restore if self.plan and self.plan.snapshots else None
+        restore = self.plan.megatron.restore if self.plan and self.plan.megatron else None
         return restore is not None and restore.generation not in self.plans and not self.has_trained
 
     def _refuse_guests(self, refused: GuestsRefused, now: float) -> list[Effect]:
@@ -519,11 +519,11 @@ class MegatronJob(Job):
         """
         plan = self.plan
         nodes = super().nodes_in_use()
-        if plan is None or plan.snapshots is None:
+        if plan is None or plan.megatron is None:
             return nodes
         if not (self._states.needs_loaded or self.updates.is_on_trial(plan.generation)):
             return nodes
-        return nodes.union(plan.snapshots.servers)
+        return nodes.union(plan.megatron.servers)
 
     def begin_after(self, generation: int) -> None:
         """Continue the plan numbering of an earlier run, whose last plan was `generation`.
@@ -715,13 +715,13 @@ class MegatronJob(Job):
 
     def _with_snapshot_figures(self, plan: Plan, now: float) -> Plan:
         """Add the failure rate that spaces out snapshots, and say what their spacing has cost."""
-        assert plan.snapshots is not None
+        assert plan.megatron is not None
         between_failures = round(self.saves.between_failures(now), 1)
-        snapshots = structs.replace(plan.snapshots, between_failures=between_failures)
+        megatron_plan = structs.replace(plan.megatron, between_failures=between_failures)
         reason = plan.reason
         if self.commits.trained >= plan.resume_step:
             reason += f"; training had got past iteration {self.commits.trained + 1}"
-        return structs.replace(plan, snapshots=snapshots, reason=reason)
+        return structs.replace(plan, megatron=megatron_plan, reason=reason)
 
     def await_adoption(self, involved: Iterable[Member]) -> None:
         """Begin waiting for the ranks to start, and watch for deadlocks at once."""
@@ -788,7 +788,7 @@ class MegatronJob(Job):
 
     @property
     def _planned_trial(self) -> Update | None:
-        return self.plan.snapshots.trial if self.plan and self.plan.snapshots else None
+        return self.plan.megatron.trial if self.plan and self.plan.megatron else None
 
     def _update_problem(self, update: Update, now: float) -> str:
         shape = with_command(self.shape, update.shape)

@@ -15,14 +15,14 @@ from everstep.elastic.protocol.plan import Plan
 
 def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int) -> PlanEntry:
     """Return the entry for a plan, with its guests and the state that its ranks load."""
-    snapshots = plan.snapshots
-    assert snapshots is not None
+    megatron_plan = plan.megatron
+    assert megatron_plan is not None
     if before is not None:
         lost_steps -= sum(map(before.skips, range(plan.resume_step, plan.resume_step + lost_steps)))
     entry = journal_entries.plan_entry(plan, before, shape.sizes, lost_steps)
-    if snapshots.memory is not None:
+    if megatron_plan.memory is not None:
         allocatable, of_whole, of_guest = allocations(
-            shape.with_megatron(memory=snapshots.memory), plan
+            shape.with_megatron(memory=megatron_plan.memory), plan
         )
         entry = replace(
             entry,
@@ -31,32 +31,32 @@ def plan_entry(plan: Plan, before: Plan | None, shape: JobShape, lost_steps: int
             expected_guest_peak_bytes=of_guest or UNSET,
         )
     of_guests = (guest.recomputed for guest in plan.guests)
-    recomputed = max(snapshots.recomputed, snapshots.catch_up_recomputed, *of_guests)
+    recomputed = max(megatron_plan.recomputed, megatron_plan.catch_up_recomputed, *of_guests)
     return replace(
         entry,
         state_source=plan.state_source,
-        snapshot=snapshots.restore.step if snapshots.restore else None,
-        snapshot_folder=snapshots.folder or None,
-        snapshot_copies=2 if snapshots.buddies else 1,
-        saves_first=snapshots.saves_first,
+        snapshot=megatron_plan.restore.step if megatron_plan.restore else None,
+        snapshot_folder=megatron_plan.folder or None,
+        snapshot_copies=2 if megatron_plan.buddies else 1,
+        saves_first=megatron_plan.saves_first,
         guests=journal_entries.guests_of(plan),
-        why_no_guests=snapshots.why_no_guests or None,
-        deferred_samples=snapshots.deferred * shape.micro_batch_size,
-        caught_up_samples=snapshots.caught_up * shape.micro_batch_size or UNSET,
+        why_no_guests=megatron_plan.why_no_guests or None,
+        deferred_samples=megatron_plan.deferred * shape.micro_batch_size,
+        caught_up_samples=megatron_plan.caught_up * shape.micro_batch_size or UNSET,
         recomputed_layers=recomputed.layers or UNSET,
         recomputes_swiglu=recomputed.swiglu or UNSET,
-        watch_until=snapshots.watch_until or UNSET,
+        watch_until=megatron_plan.watch_until or UNSET,
     )
 
 
 def restored_entry(plan: Plan) -> RestoredEntry:
     """Return the entry for a rollback, which names a snapshot or one of Megatron's checkpoints."""
     entry = journal_entries.restored_entry(plan)
-    snapshots = plan.snapshots
-    assert snapshots is not None
-    if snapshots.restore is not None:
-        tier = Tier.SHARED if snapshots.folder else "memory"
-        return replace(entry, checkpoint=snapshots.restore.folder, tier=tier)
+    megatron_plan = plan.megatron
+    assert megatron_plan is not None
+    if megatron_plan.restore is not None:
+        tier = Tier.SHARED if megatron_plan.folder else "memory"
+        return replace(entry, checkpoint=megatron_plan.restore.folder, tier=tier)
     if plan.checkpoint is not None:
         return replace(entry, checkpoint=f"iter_{plan.resume_step:07}")
     return entry

@@ -24,8 +24,8 @@ class MemoryReadings:
         self._job = job
         self._on_profile = on_profile
         self._fullest: MemoryReading | None = None
-        if job.plan is not None and job.plan.snapshots is not None:
-            self._on_profile(job.plan.snapshots.memory)
+        if job.plan is not None and job.plan.megatron is not None:
+            self._on_profile(job.plan.megatron.memory)
 
     def record(self, reading: MemoryReading | None) -> None:
         """Record the reading of a rank in a full replica, if it has one of the latest plan."""
@@ -38,7 +38,7 @@ class MemoryReadings:
 
     def hand_to(self, plan: Plan) -> Plan:
         """Return the next `plan` with what is known so far, and start over with its readings."""
-        assert plan.snapshots is not None
+        assert plan.megatron is not None
         memory = rules_of(self._job.shape).memory
         self._fullest = None
-        return replace(plan, snapshots=replace(plan.snapshots, memory=memory))
+        return replace(plan, megatron=replace(plan.megatron, memory=memory))

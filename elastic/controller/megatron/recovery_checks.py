@@ -33,7 +33,7 @@ from everstep.elastic.protocol.recovery_checks import (
     StepResult,
     why_unusable,
 )
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.protocol.updates import Update
 
 _SETTLED = (Outcome.VERIFIED, Outcome.NOT_VERIFIED)
@@ -45,7 +45,7 @@ class RecoveryChecks:
     def __init__(self, job: Job, world_size: int) -> None:
         self._job = job
         self._world_size = world_size
-        latest = job.plan.snapshots if job.plan else None
+        latest = job.plan.megatron if job.plan else None
         self._verdicts = {verdict.kind: verdict for verdict in latest.verdicts} if latest else {}
         self._checked_changes = set(latest.checked_changes if latest else ())
         self._command = latest.update if latest else None
@@ -211,13 +211,13 @@ class RecoveryChecks:
 
     def hand_to(self, plan: Plan, check: Check | None) -> Plan:
         """Add a check, the verdicts so far and the batches of repeated steps to a plan."""
-        snapshots = replace(
+        megatron_plan = replace(
             _of(plan),
             check=check,
             verdicts=tuple(self._verdicts.values()),
             checked_changes=tuple(sorted(self._checked_changes)),
         )
-        plan = self._with_earlier_batches(replace(plan, snapshots=snapshots), check)
+        plan = self._with_earlier_batches(replace(plan, megatron=megatron_plan), check)
         if check is None or check.known is None:
             return plan
         why = f"iteration {check.known.step + 1} is repeated to check the recovery"
@@ -295,14 +295,14 @@ class RecoveryChecks:
         return (result for result in results if math.isfinite(result.grad_norm))
 
 
-def _of(plan: Plan) -> SnapshotPlan:
-    assert plan.snapshots is not None
-    return plan.snapshots
+def _of(plan: Plan) -> MegatronPlan:
+    assert plan.megatron is not None
+    return plan.megatron
 
 
 def _changes(plan: Plan) -> set[str]:
     """Return how a plan changes the script's model. Each change can go wrong in its own way."""
-    snapshots = _of(plan)
+    megatron_plan = _of(plan)
     layout = plan.layout
     changes = set()
     for guest in plan.guests:
@@ -311,7 +311,7 @@ def _changes(plan: Plan) -> set[str]:
         if not guest.stages or layout.replica(guest.replicas[0]).degree < layout.tp_base:
             changes.add("other shards")
     of_guests = (guest.recomputed for guest in plan.guests)
-    recomputed = max(snapshots.recomputed, snapshots.catch_up_recomputed, *of_guests)
+    recomputed = max(megatron_plan.recomputed, megatron_plan.catch_up_recomputed, *of_guests)
     changes |= {f"recomputed {name}" for name, amount in recomputed._asdict().items() if amount}
     return changes
 

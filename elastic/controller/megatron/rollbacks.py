@@ -76,11 +76,11 @@ class Rollbacks:
         plan = self._job.plan
         self._answered = {entry.request for entry in entries}
         self._answered |= {entry.request for entry in journaled.of(RollbackRefusedEntry)}
-        if plan is None or plan.snapshots is None:
+        if plan is None or plan.megatron is None:
             return []
         unplanned = [replace(it, at=0.0) for it in entries if it.generation == plan.generation]
         result: list[Effect] = []
-        for entry in *plan.snapshots.rollbacks, *unplanned:
+        for entry in *plan.megatron.rollbacks, *unplanned:
             if _counts(entry):
                 self._job.anomalies.may_roll_back(entry.step)
             result += self._record(entry)
@@ -281,16 +281,16 @@ class Rollbacks:
         """Add the recent decisions to `plan`, which is about to be published."""
         job = self._job
         before = self._job.plan
-        assert plan.snapshots is not None
-        if before is not None and before.snapshots is not None and not job.has_trained:
+        assert plan.megatron is not None
+        if before is not None and before.megatron is not None and not job.has_trained:
             # Its first rank may have been stopped before it had moved the checkpoints aside.
-            self._abandoned = max(self._abandoned, before.snapshots.abandoned)
+            self._abandoned = max(self._abandoned, before.megatron.abandoned)
         steps = job.anomalies.settings.rollback_window_steps
         self._recent = [it for it in self._recent if it.step >= plan.resume_step - steps]
         abandoned = self._abandoned
         self._abandoned = 0
-        snapshots = replace(plan.snapshots, rollbacks=tuple(self._recent), abandoned=abandoned)
-        return replace(plan, snapshots=snapshots)
+        megatron_plan = replace(plan.megatron, rollbacks=tuple(self._recent), abandoned=abandoned)
+        return replace(plan, megatron=megatron_plan)
 
 
 def _counts(entry: RollbackEntry) -> bool:

@@ -106,21 +106,21 @@ class SnapshotSearch:
         job = self._job
         plan = self._job.plan
         reported = job.quiescence.snapshots.keys() & job.members.agents.keys()
-        return plan.snapshots.servers.keys() - reported if plan and plan.snapshots else set()
+        return plan.megatron.servers.keys() - reported if plan and plan.megatron else set()
 
     def _may_have_trained_on(self, best: State | None) -> bool:
         """Return whether absent nodes may have the only copy of a shard of an unreported step."""
         plan = self._job.plan
         absent = self._absent()
-        if plan is None or plan.snapshots is None or plan.generation == self._accounted_for:
+        if plan is None or plan.megatron is None or plan.generation == self._accounted_for:
             return False
         is_of_plan = best and best.snapshot and best.snapshot.generation == plan.generation
         agents = self._job.members.agents
-        servers = plan.snapshots.servers
+        servers = plan.megatron.servers
         # An agent that was restarted has lost its memory, so its empty report proves nothing.
         witnesses = {n for n in servers.keys() - absent if agents[n].snapshots == servers[n]}
         nodes = {member.device.node for _, member in plan.whole_placement}
-        pairs = ({node, plan.snapshots.buddies.get(node, node)} for node in nodes)
+        pairs = ({node, plan.megatron.buddies.get(node, node)} for node in nodes)
         if is_of_plan or not any(pair & absent and not pair & witnesses for pair in pairs):
             self._accounted_for = plan.generation
         return plan.generation != self._accounted_for
@@ -155,7 +155,7 @@ class SnapshotSearch:
         plan = job.plan if not job.has_trained else None
         return (
             (job.ran < generation and step >= corrupt_since)
-            or bool(plan and plan.snapshots and plan.resume_step <= step < plan.snapshots.abandoned)
+            or bool(plan and plan.megatron and plan.resume_step <= step < plan.megatron.abandoned)
             or self._states.corrupt.include(0, step)
             or any(job.saves.is_excluded(CheckpointId(step, n)) for n in range(job.generation))
         )

@@ -119,9 +119,9 @@ class Terminations:
 
     def _loads_only_copy(self, plan: Plan) -> bool:
         """Return whether the ranks need an unsaved snapshot that leaves with the draining nodes."""
-        if plan.snapshots is None or self._job.is_announced or not self._states.needs_loaded:
+        if plan.megatron is None or self._job.is_announced or not self._states.needs_loaded:
             return False
-        is_leaving = self.hold_all_copies(plan.snapshots.holders)
+        is_leaving = self.hold_all_copies(plan.megatron.holders)
         return is_leaving and not self._states.is_saved(State(plan.resume_step - 1))
 
     def _is_ending(self) -> bool:
@@ -141,12 +141,12 @@ class Terminations:
     def _needs_them(self, plan: Plan, now: float) -> bool:
         """Return whether the draining nodes take the snapshot, or needed GPUs, with them."""
         job = self._job
-        snapshots = plan.snapshots
-        if snapshots is None or self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
+        megatron_plan = plan.megatron
+        if megatron_plan is None or self.nodes.isdisjoint(m.device.node for _, m in plan.placement):
             return False
         nodes = {member.device.node for _, member in plan.whole_placement}
-        holders = [(node, snapshots.buddies.get(node, node)) for node in nodes]
-        restoring = snapshots.holders if self._states.needs_loaded else ()
+        holders = [(node, megatron_plan.buddies.get(node, node)) for node in nodes]
+        restoring = megatron_plan.holders if self._states.needs_loaded else ()
         if self._states.takes_snapshots and self.hold_all_copies([*holders, *restoring]):
             return True
         committed = self._states.committed

@@ -107,9 +107,9 @@ class WarmUps:
 
     def _is_checking(self) -> bool:
         plan = self._job.plan
-        assert plan is not None and plan.snapshots is not None
+        assert plan is not None and plan.megatron is not None
         return (
-            plan.snapshots.check is not None and self._job.step_in_flight() <= plan.resume_step + 1
+            plan.megatron.check is not None and self._job.step_in_flight() <= plan.resume_step + 1
         )
 
     def _due(self, members: Iterable[Member], now: float) -> set[Member]:

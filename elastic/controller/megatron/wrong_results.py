@@ -177,7 +177,7 @@ class WrongResults:
 
     def _seen(self, anomaly: Anomaly, plan: Plan) -> WrongRun:
         """Return the run that `anomaly` reports, with all GPUs that may have computed its error."""
-        assert plan.snapshots is not None
+        assert plan.megatron is not None
         seen = anomaly.seen or WrongRun()
         sources: Collection[DeviceId] | None = seen.sources
         if seen.is_rejected:
@@ -190,7 +190,7 @@ class WrongResults:
                 sources = ()
             elif is_wider or not anomaly.suspects:
                 sources = groups[0]
-        is_watched = anomaly.at < plan.snapshots.watch_until
+        is_watched = anomaly.at < plan.megatron.watch_until
         if sources is None and is_watched and len(plan.members) <= MAX_SUSPECTS:
             # No later error will say more, so only leaving replicas out can.
             sources = [member.device for member in plan.members]

@@ -369,11 +369,13 @@ def allocations(shape: JobShape, plan: Plan) -> tuple[int, int, int]:
     """
     profile = _profile(shape)
     guests = len(plan.guests)
-    snapshots = plan.snapshots
-    assert snapshots is not None
+    megatron_plan = plan.megatron
+    assert megatron_plan is not None
     # A repeated step may be larger than the plan's others.
-    caught_up = max([snapshots.caught_up, *(more for _, _, more in snapshots.deferred_before)])
-    samples = sum(plan.batch_split) + (snapshots.deferred + caught_up) * shape.micro_batch_size
+    caught_up = max(
+        [megatron_plan.caught_up, *(more for _, _, more in megatron_plan.deferred_before)]
+    )
+    samples = sum(plan.batch_split) + (megatron_plan.deferred + caught_up) * shape.micro_batch_size
     schedule = _fullest_schedule(shape, plan, samples)
     outside = round(profile.outside) + _link_bytes(guests)
     of_whole = whole_peak(shape, len(plan.full_tp_replicas), guests, schedule) - outside
@@ -396,11 +398,11 @@ def _fullest_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
 
 def _planned_schedule(shape: JobShape, plan: Plan, samples: int) -> Schedule:
     """Return how the full replicas of `plan` run a step of `samples`, even if it planned others."""
-    assert plan.snapshots is not None
+    assert plan.megatron is not None
     planned = sum(plan.batch_split)
     size = shape.micro_batch_size
     of_guests = sum(len(guest.replicas) * guest.microbatches for guest in plan.guests)
     left = samples // size * rules_of(shape).context - of_guests * min(samples, planned) / planned
-    change = (samples - planned) // size - plan.snapshots.deferred
+    change = (samples - planned) // size - plan.megatron.deferred
     share = max(1.0, left / len(plan.full_tp_replicas))
-    return _schedule(shape, share, *plan.snapshots.schedule_for(change))
+    return _schedule(shape, share, *plan.megatron.schedule_for(change))

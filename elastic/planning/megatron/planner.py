@@ -49,7 +49,7 @@ from everstep.elastic.planning.situation import Situation
 from everstep.elastic.protocol.gpu_memory import Recomputed
 from everstep.elastic.protocol.messages import AgentRecord
 from everstep.elastic.protocol.plan import Action, NoPlan, Plan, StateSource
-from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, SnapshotId, SnapshotPlan
+from everstep.elastic.protocol.snapshots import Guest, HeldSnapshot, MegatronPlan, SnapshotId
 from everstep.elastic.protocol.topology import Assignment, Member
 from everstep.health.formatting import counted
 from everstep.ntp.layout.geometry import ParallelLayout
@@ -386,7 +386,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
     changes += filter(None, [choice.warning])
     resumption = _resumption(restart, situation.rollback)
     nodes = {member.device.node for _, member in placement}
-    snapshots = _snapshot_plan(shape, restart, nodes, choice, refused)
+    megatron_plan = _megatron_plan(shape, restart, nodes, choice, refused)
     return Plan(
         generation=situation.generation,
         action=action,
@@ -401,7 +401,7 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         kept_replicas=(),
         moves=(ReshardPlan(()),),
         moves_of_stages=(0,) * shape.stages,
-        batch_split=split_samples(shape, rows, choice.guests, snapshots.deferred),
+        batch_split=split_samples(shape, rows, choice.guests, megatron_plan.deferred),
         resume_step=state.step + 1,
         apply_vote=None,
         redone=restart.redone and not restart.saves_first,
@@ -412,17 +412,17 @@ def _plan(shape: JobShape, situation: Situation, restart: Restart) -> Plan | NoP
         reason="; ".join((*changes, *_guests(shape, choice), resumption, _batch(shape, choice))),
         checkpoint=state.checkpoint,
         left_out=situation.left_out,
-        snapshots=snapshots,
+        megatron=megatron_plan,
     )
 
 
-def _snapshot_plan(
+def _megatron_plan(
     shape: JobShape,
     restart: Restart,
     nodes: Collection[int],
     choice: MegatronChoice,
     refused: str,
-) -> SnapshotPlan:
+) -> MegatronPlan:
     state = restart.state
     fallback = restart.fallback
     agents = restart.agents
@@ -430,7 +430,7 @@ def _snapshot_plan(
     staying = () if rules_of(shape).why_new_processes else sorted(nodes)
     usual = choice.step.whole if choice.step else Run()
     larger = choice.step.catch_up.whole if choice.step and choice.step.catch_up else Run()
-    return SnapshotPlan(
+    return MegatronPlan(
         servers={node: agents[node].snapshots for node in sorted(needed)},
         buddies=buddy_ring({node: agents[node].rack for node in nodes}, rules_of(shape).fabrics),
         restore=state.snapshot,

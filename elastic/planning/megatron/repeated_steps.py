@@ -17,18 +17,18 @@ from everstep.elastic.protocol.plan import Plan
 
 def repeating(plan: Plan, earlier: Deferral, last: int) -> Plan:
     """Give the steps of `plan` up to `last` the batches that they had in an `earlier` plan."""
-    snapshots = plan.snapshots
-    assert snapshots is not None
-    before = Deferral.of(snapshots).repeating(earlier, plan.resume_step, last).before
+    megatron_plan = plan.megatron
+    assert megatron_plan is not None
+    before = Deferral.of(megatron_plan).repeating(earlier, plan.resume_step, last).before
     flat = tuple((end, *sizes) for end, sizes in before)
-    return replace(plan, snapshots=replace(snapshots, deferred_before=flat))
+    return replace(plan, megatron=replace(megatron_plan, deferred_before=flat))
 
 
 def has_room_to_repeat(shape: JobShape, plan: Plan, earlier: Deferral, step: int) -> bool:
     """Return whether `step` fits into the GPUs of `plan` with its `earlier` batch."""
-    assert plan.snapshots is not None
+    assert plan.megatron is not None
     profile = rules_of(shape).memory
-    if profile is None or earlier.at(step).caught_up <= plan.snapshots.caught_up:
+    if profile is None or earlier.at(step).caught_up <= plan.megatron.caught_up:
         return True
     repeats = repeating(replace(plan, resume_step=step), earlier, step)
     total, usual, _ = allocations(shape, plan)

@@ -149,9 +149,9 @@ def tolerance_hint(shape: JobShape, whole: int, guests: Sequence[GuestSize]) -> 
 
 def running_step(shape: JobShape, plan: Plan) -> Step:
     """Estimate the steps of `plan` as it has split them, with the current speed of its guests."""
-    snapshots = plan.snapshots
+    megatron_plan = plan.megatron
     whole = len(plan.full_tp_replicas)
-    assert snapshots is not None
+    assert megatron_plan is not None
 
     def runner(guest: Guest) -> Runner:
         fit = Fit(guest.recomputed, guest.microbatches)
@@ -161,12 +161,12 @@ def running_step(shape: JobShape, plan: Plan) -> Step:
     counts = [guest.microbatches for guest in plan.guests]
 
     def with_deferred(deferred: int) -> Step:
-        group, recomputed = snapshots.schedule_for(-deferred)
+        group, recomputed = megatron_plan.schedule_for(-deferred)
         world = whole_runner(shape, whole, [Fit(recomputed, group)])
         return _timed(shape, world, runners, counts, deferred)
 
-    catch_up = with_deferred(-snapshots.caught_up) if snapshots.caught_up else None
-    step = replace(with_deferred(snapshots.deferred), catch_up=catch_up)
+    catch_up = with_deferred(-megatron_plan.caught_up) if megatron_plan.caught_up else None
+    step = replace(with_deferred(megatron_plan.deferred), catch_up=catch_up)
     return _with_lost_graphs(shape, whole, step)
 
 

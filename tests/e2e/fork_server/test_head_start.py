@@ -24,8 +24,8 @@ from everstep.health.events import DeviceId
 from everstep.trainer.launch.megatron import head_start
 from everstep.trainer.launch.megatron.head_start import HeadStart, last_code
 from everstep.trainer.megatron_loop.worker import shared_imports
-from everstep.trainer.script import snapshot
-from everstep.trainer.script.snapshot import Import, Snapshot, Start
+from everstep.trainer.script import code_archive
+from everstep.trainer.script.code_archive import Import, Snapshot, Start
 from tests.e2e.fork_server import early_worker
 from tests.support.launcher import wait_until_gone
 
@@ -62,11 +62,11 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> Iterator[HeadStart]:
     started = HeadStart((early_worker.__name__,))
     yield started
     started.end()
-    snapshot.release()
+    code_archive.release()
 
 
 def read(begun: HeadStart, code: Snapshot, gpu: int = 0) -> None:
-    snapshot.hold(code)
+    code_archive.hold(code)
     begun.confirm(code, {DEVICE: gpu})
 
 
@@ -130,7 +130,7 @@ def test_nothing_is_used_after_the_launcher_has_changed(begun, tmp_path, monkeyp
         "variable": lambda: monkeypatch.setenv("NVTE_FLASH_ATTN", "0"),
         "path": lambda: monkeypatch.syspath_prepend(tmp_path),
         "directory": lambda: monkeypatch.chdir(tmp_path),
-        "code": snapshot.release,
+        "code": code_archive.release,
         "outage": lambda: StartWatch([], SECONDS).outlast(Mock(side_effect=[stale, None])),
     }[what]()
     assert begun.take(1) is None

@@ -18,15 +18,15 @@ from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.launch.job_code import final_code
-from everstep.trainer.script import snapshot, user_files
+from everstep.trainer.script import code_archive, user_files
 
 RUN = """
 import sys, traceback
-from everstep.trainer.script import snapshot
-snapshot.install()
-sys.path.insert(0, str(snapshot.script_folder(sys.argv[1])))
+from everstep.trainer.script import code_archive
+code_archive.install()
+sys.path.insert(0, str(code_archive.script_folder(sys.argv[1])))
 try:
-    snapshot.run_script(sys.argv[1])
+    code_archive.run_script(sys.argv[1])
 except Exception:
     traceback.print_exc(file=sys.stdout)
 """
@@ -35,7 +35,7 @@ except Exception:
 @pytest.fixture(autouse=True)
 def released():
     yield
-    snapshot.release()
+    code_archive.release()
 
 
 def write(folder, files):
@@ -47,7 +47,7 @@ def write(folder, files):
 def take(script, *search_path):
     first = user_files.of_script(str(script))
     taken = user_files.completed(first, [], [first.home, *map(str, search_path), *sys.path])
-    snapshot.hold(taken)
+    code_archive.hold(taken)
     return taken
 
 
@@ -140,16 +140,16 @@ def test_a_link_that_is_moved_to_another_release_changes_nothing(tmp_path):
 def test_the_digests_of_any_number_of_files_fit_into_the_store():
     names = [f"package/module_{number}.py" for number in range(30_000)]
     files = {f"/{name}": b"" for name in names}
-    large = snapshot.Snapshot("", "", files, imported={name: f"/{name}" for name in names})
+    large = code_archive.Snapshot("", "", files, imported={name: f"/{name}" for name in names})
     before = large.digests()
     files[f"/{names[-1]}"] = b"edited"
     assert len(repr(before)) < 1_000_000 and large.digests() != before
 
 
 def test_a_damaged_archive_is_an_error_that_names_it(tmp_path):
-    (path := tmp_path / CODE_FILE).write_bytes(snapshot.Snapshot("", "").archive()[:-30])
+    (path := tmp_path / CODE_FILE).write_bytes(code_archive.Snapshot("", "").archive()[:-30])
     with pytest.raises(OSError, match=f"{CODE_FILE} is not a snapshot"):
-        snapshot.read_archive(path)
+        code_archive.read_archive(path)
 
 
 def test_a_node_with_other_code_is_refused_with_the_name_of_the_file(tmp_path):
@@ -159,7 +159,7 @@ def test_a_node_with_other_code_is_refused_with_the_name_of_the_file(tmp_path):
         # The nodes share no file system, and have the code at different paths.
         files = {"train.py": "import losses", "losses.py": f"W = {weight}", "notes.py": f"# {node}"}
         write(tmp_path / node, files)
-        code = Code(take(tmp_path / node / "train.py").digests(), os.environ[snapshot.ARCHIVE])
+        code = Code(take(tmp_path / node / "train.py").digests(), os.environ[code_archive.ARCHIVE])
         run = SimpleNamespace(
             job="a", code=code, run_dir=tmp_path / node / "run", is_launched=False
         )
@@ -177,8 +177,10 @@ def test_a_node_with_other_code_is_refused_with_the_name_of_the_file(tmp_path):
 
 def test_a_start_reads_each_file_once_and_writes_its_final_archive_once(tmp_path, monkeypatch):
     write(tmp_path, MANY_IMPORTS)
-    monkeypatch.setattr(user_files, "read_stamped", read := Mock(wraps=snapshot.read_stamped))
-    monkeypatch.setattr(snapshot, "memfd_create", create := Mock(wraps=snapshot.memfd_create))
+    monkeypatch.setattr(user_files, "read_stamped", read := Mock(wraps=code_archive.read_stamped))
+    monkeypatch.setattr(
+        code_archive, "memfd_create", create := Mock(wraps=code_archive.memfd_create)
+    )
     take(tmp_path / "job/train.py", tmp_path / "lib")
     assert final_code((), ()) == final_code((), ())
     modules = [str(tmp_path / name) for name in MANY_IMPORTS if name != "job/train.py"]

@@ -147,7 +147,7 @@ def _begin(generation, members, agent, port, groups):
         place=Coordinate(rank, 0, 0),
         guest=None,
         spec=SimpleNamespace(token=TOKEN, rendezvous=agent),
-        snapshots=SimpleNamespace(in_place=generation > 1, rendezvous={0: agent}),
+        megatron=SimpleNamespace(in_place=generation > 1, rendezvous={0: agent}),
     )
     os.environ.update(MASTER_ADDR=HOST, MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo")
     os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True")

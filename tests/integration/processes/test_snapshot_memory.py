@@ -27,7 +27,7 @@ import pytest
 from benchmarks.snapshot import COPY, HOST, TOKEN, measure_copies
 from everstep.elastic.checkpoint import retries
 from everstep.elastic.protocol.messages import SnapshotDamaged, SnapshotWritten, WriteSnapshot
-from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId, SnapshotPlan
+from everstep.elastic.protocol.snapshots import HeldSnapshot, MegatronPlan, SnapshotId
 from everstep.elastic.snapshots import client, files, host_memory
 from everstep.elastic.snapshots.buffers import Buffers
 from everstep.elastic.snapshots.channel import (
@@ -98,14 +98,14 @@ class Nodes:
         token: str = TOKEN,
         kept: Buffers | None = None,
     ) -> SnapshotWriter:
-        plan = SnapshotPlan(servers=self.addresses, buddies={0: 1, 1: 0})
+        plan = MegatronPlan(servers=self.addresses, buddies={0: 1, 1: 0})
         writer = SnapshotWriter(plan, rank % 2, token, generation, rank, world_size, kept)
         return self.stack.enter_context(closing(writer))
 
     def reader(
         self, *holders: int, snapshot: SnapshotId = FIRST, token: str = TOKEN, folder: str = ""
     ) -> SnapshotReader:
-        plan = SnapshotPlan(
+        plan = MegatronPlan(
             servers=self.addresses, buddies={}, restore=snapshot, holders=(holders,), folder=folder
         )
         return self.stack.enter_context(closing(SnapshotReader(plan, 0, token)))
@@ -156,7 +156,7 @@ def test_a_finalized_share_is_on_both_nodes(nodes: Nodes, size: int) -> None:
 
 
 def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> None:
-    plan, index = SnapshotPlan(servers=nodes.addresses, buddies={}), state(1, size=1 << 20) * 30
+    plan, index = MegatronPlan(servers=nodes.addresses, buddies={}), state(1, size=1 << 20) * 30
     with closing(SnapshotWriter(plan, 0, TOKEN, 1, 0, 1)) as writer:
         writer.memory(0, 8)
         writer.finalize(0, 0, index)
@@ -168,7 +168,7 @@ def test_a_single_node_holds_the_only_copy_with_a_large_index(nodes: Nodes) -> N
 def test_a_plan_can_have_the_other_copy_read_first(nodes: Nodes) -> None:
     take(nodes.writer(), 0)
     nodes.damage(1)
-    plan = SnapshotPlan(
+    plan = MegatronPlan(
         servers=nodes.addresses,
         buddies={},
         restore=FIRST,
@@ -326,10 +326,10 @@ def test_too_little_memory_is_refused_and_is_no_lost_connection(
 
 KILLED_WRITER = """
 import os, signal, sys
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.snapshots.client import SnapshotWriter
 
-plan = SnapshotPlan(servers=dict(enumerate(sys.argv[2:])), buddies={0: 1, 1: 0})
+plan = MegatronPlan(servers=dict(enumerate(sys.argv[2:])), buddies={0: 1, 1: 0})
 writer = SnapshotWriter(plan, 0, sys.argv[1], 1, 0, 1)
 for step in range(3):
     writer.memory(step, 4096)[:] = bytes([step]) * 4096

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.lib.linked_nodes import TOKEN, LinkedNodes
 from everstep.elastic.faults.network import NetworkRefused, check_network
 from everstep.elastic.linux.addresses import interface_of, snapshot_hosts
-from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
 from everstep.elastic.snapshots import send_window
 from everstep.elastic.snapshots.client import SnapshotReader, copy_rate_of
 
@@ -52,7 +52,7 @@ def test_copies_and_restores_take_the_named_or_fastest_link(stack, speeds, setti
     nodes = LinkedNodes(stack, **dict(zip(("eth0", "eth1", "ib0"), speeds, strict=True)))
     nodes.start(**settings)
     assert link_of_snapshot(nodes) == expected
-    plan = SnapshotPlan(
+    plan = MegatronPlan(
         servers=nodes.servers, buddies={}, restore=SnapshotId(1, 0), holders=((1,),)
     )
     before, restored = received(nodes, expected), bytearray(len(SHARD))

@@ -24,7 +24,7 @@ from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.read_job import read_job
 from everstep.trainer.launch.shared_job import for_agent, for_command, for_controller
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 RUN, JOB = Path("run"), Path("job.yaml")
 
@@ -52,7 +52,7 @@ def reads(tmp_path, etcd, monkeypatch):
     for module in (flags, script_command):
         monkeypatch.setattr(module, "read_flags", read)
     yield read
-    snapshot.release()
+    code_archive.release()
 
 
 def join_as_agent():
@@ -66,7 +66,7 @@ def join_as_agent():
             await check_settings(store, run)
 
     asyncio.run(join())
-    snapshot.release()
+    code_archive.release()
     return run
 
 
@@ -96,7 +96,7 @@ def test_an_agent_with_other_log_names_keeps_them_and_needs_no_read(reads):
 
 def test_controller_of_a_complete_job_starts_without_reading_the_script(reads):
     config, _ = read_job(JOB, [], None)
-    snapshot.release()
+    code_archive.release()
     reads.reset_mock()
     run = prepare(config, (), RUN, Role(has_controller=True)).run
     assert list(run.code.digests) == ["pretrain.py"]

@@ -20,7 +20,7 @@ def listeners(launcher, assignment):
     """Yield each listening TCP socket of a job as its name in the manual, and its address."""
     addresses = {
         assignment.plan.rendezvous: "rendezvous store",
-        assignment.snapshots.servers[0]: "snapshot server",
+        assignment.megatron.servers[0]: "snapshot server",
         os.environ["MASTER_PORT"]: "TCPStore",
     }
     known = {int(address.rpartition(":")[2]): name for address, name in addresses.items()}

@@ -118,7 +118,7 @@ def spoil_second_runs():
         built(steps, state)
 
     def with_less_patience(restarts, plan, now):
-        skipped = plan.snapshots.stage_seconds - 8 if plan.generation > 2 else 0
+        skipped = plan.megatron.stage_seconds - 8 if plan.generation > 2 else 0
         begin_phase(restarts, plan, now - skipped)
 
     Steps.model_built, Restarts._begin_phase = building, with_less_patience

@@ -31,7 +31,7 @@ def report_wrong_losses_at_first():
     from everstep.trainer.megatron_loop.rank.steps import Steps
 
     def log(steps, step, logged, plain=Steps.step_logged):
-        if steps._assignment.snapshots.restore is None:
+        if steps._assignment.megatron.restore is None:
             for loss in logged.losses.values():
                 loss.mul_(1.05)
         plain(steps, step, logged)

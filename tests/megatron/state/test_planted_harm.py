@@ -49,7 +49,7 @@ def test_lost_files_and_a_lost_checkpoint_are_caught(tmp_path):
 
 
 def store_all_variables():
-    from everstep.trainer.script.snapshot import Snapshot
+    from everstep.trainer.script.code_archive import Snapshot
 
     Snapshot.storable = lambda snapshot: snapshot
 

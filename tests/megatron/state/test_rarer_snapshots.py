@@ -29,7 +29,7 @@ def limit_host_memory(snapshots, when_shrunk=0):
             return
         count = snapshots if memory._assignment.has_all_replicas else when_shrunk
         total = int(count * memory._slot_bytes) + host_memory.RESERVE_BYTES
-        server = memory._assignment.snapshots.servers[0]
+        server = memory._assignment.megatron.servers[0]
         host_memory._limits = lambda _: [
             host_memory.Available(total - sum(allocated(server)), "a test", "Free some")
         ]
@@ -103,7 +103,7 @@ def offload_in_the_first_step(snapshots):
 
     def updating(steps, plain=Steps.update_begins):
         total = int(snapshots * steps._schedule._memory._slot_bytes)
-        server = steps._assignment.snapshots.servers[0]
+        server = steps._assignment.megatron.servers[0]
         host_memory.room = lambda: total - sum(allocated(server))
         plain(steps)
 
@@ -154,8 +154,8 @@ def leave_half_a_snapshot_free():
 
     def exchange(memory, size, plain=SnapshotMemory._exchange_sizes):
         plain(memory, size)
-        if memory._assignment.snapshots.restore:
-            server = memory._assignment.snapshots.servers[0]
+        if memory._assignment.megatron.restore:
+            server = memory._assignment.megatron.servers[0]
             total = sum(allocated(server)) + memory._save_bytes + size // 2
             host_memory.room = lambda: total - sum(allocated(server))
 

@@ -67,7 +67,7 @@ def signal_the_job(step, number):
             received.notify_all()
 
     def beginning(steps, now):
-        if now == step and not steps._assignment.snapshots.saves_first:
+        if now == step and not steps._assignment.megatron.saves_first:
             if steps._assignment.rank == 0:
                 # A rank is a child of its worker, whose parent has the agent.
                 launcher = psutil.Process().parent().parent()
@@ -133,7 +133,7 @@ def wait_for_updates(step):
     begin = Steps.step_begins
 
     def beginning(steps, number):
-        plan = steps._assignment.snapshots
+        plan = steps._assignment.megatron
         if number >= step and plan.command is None:
             until(lambda: steps._wants_pause or Path("go").exists())
         begin(steps, number)

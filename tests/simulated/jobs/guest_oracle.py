@@ -79,7 +79,7 @@ class GuestOracle(MegatronOracle):
             check(plan.resume_step > reported, "a guest's failure costs step %d", reported)
         may_run = not (self._is_refused or self._is_banned)
         check(may_run or not plan.guests, "guests run, though they were refused")
-        check(not plan.guests or not plan.snapshots.saves_first, "guests run in a last save")
+        check(not plan.guests or not plan.megatron.saves_first, "guests run in a last save")
         for guest in plan.guests:
             (degree,) = {plan.layout.replica(each).degree for each in guest.replicas}
             check(

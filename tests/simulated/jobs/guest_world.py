@@ -132,7 +132,7 @@ class GuestInjector(MegatronInjector):
         self.last_fault_at = max(self.last_fault_at, self._clock.now + seconds)
         hosts_whole = any(member.device.node == node for _, member in rank.plan.whole_placement)
         # The node may have had a full replica before, and still hold the last copy of its shards.
-        has_last_copy = (node,) in rank.plan.snapshots.holders
+        has_last_copy = (node,) in rank.plan.megatron.holders
         is_needed = hosts_whole or (has_last_copy and world.only_guests_fail)
         match mishap:
             case "stops":

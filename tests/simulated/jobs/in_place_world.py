@@ -69,7 +69,7 @@ class KeepingSupervisor(CheckingSupervisor):
             case restarts.StartRank(plan):
                 is_kept = bool(self._commands)
                 self.world.clock.check(plan.is_in_place or not is_kept, "an old process is used")
-                self._run(plan.snapshots.command)
+                self._run(plan.megatron.command)
                 super()._perform(effect)
                 if is_kept and self.world.kept_flaw:
                     self._spoil(self.rank)

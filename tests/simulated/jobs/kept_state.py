@@ -153,8 +153,8 @@ class KeptState:
                     self._lose(agent, copies)
 
     def resumes(self, plan: Plan) -> None:
-        step, where = self.newest(self._unreported if plan.snapshots.holders else ())
-        known = plan.snapshots.check and plan.snapshots.check.known
+        step, where = self.newest(self._unreported if plan.megatron.holders else ())
+        known = plan.megatron.check and plan.megatron.check.known
         is_repeated = known and not any(
             copies.is_committed and files.snapshot.step >= known.step
             for files, copies in self._snapshots.items()
@@ -165,11 +165,11 @@ class KeptState:
             *(plan.resume_step, step, where, plan.reason),
         )
         self._resumed[self._save.start, plan.generation] = plan.resume_step
-        restored = self._snapshots.items() if plan.snapshots.holders else ()
+        restored = self._snapshots.items() if plan.megatron.holders else ()
         self._snapshots = {
             files: copies
             for files, copies in restored
-            if copies.is_committed or files.snapshot == plan.snapshots.restore
+            if copies.is_committed or files.snapshot == plan.megatron.restore
         }
 
     def exits(self, how: str) -> None:

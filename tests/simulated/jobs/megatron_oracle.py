@@ -111,7 +111,7 @@ class MegatronOracle(Oracle):
         if snapshot in self._loaded_from:
             return self._loaded_from[snapshot]
         plan = self.plans[snapshot.generation]
-        servers, buddies = plan.snapshots.servers, plan.snapshots.buddies
+        servers, buddies = plan.megatron.servers, plan.megatron.buddies
         by_rank = sorted(plan.whole_placement, key=lambda each: plan.megatron_rank(each.coordinate))
         nodes = (member.device.node for _, member in by_rank)
         return [[self._world.memories[servers[n]] for n in (m, buddies.get(m, m))] for m in nodes]
@@ -123,7 +123,7 @@ class MegatronOracle(Oracle):
             return
         self._clock.log("%s is committed", snapshot)
         self._snapshot = snapshot
-        servers = self.plans[snapshot.generation].snapshots.servers
+        servers = self.plans[snapshot.generation].megatron.servers
         self._given_up -= {servers[node] for node in servers if self.avoidance.has_agent(node)}
         for rank, memories in enumerate(self._holders(snapshot)):
             for memory in memories:
@@ -135,22 +135,22 @@ class MegatronOracle(Oracle):
 
     def commits_loaded(self, plan: Plan) -> None:
         """A rank takes the loaded snapshot for committed, with the copies that it has."""
-        loaded, servers = plan.snapshots.restore, plan.snapshots.servers
+        loaded, servers = plan.megatron.restore, plan.megatron.servers
         is_new = self._snapshot is None or loaded > self._snapshot
-        if is_new and plan.snapshots.holders and plan.generation == max(self.plans):
+        if is_new and plan.megatron.holders and plan.generation == max(self.plans):
             self._snapshot, memories = loaded, self._world.memories
             self._loaded_from = {
-                loaded: [[memories[servers[n]] for n in nodes] for nodes in plan.snapshots.holders]
+                loaded: [[memories[servers[n]] for n in nodes] for nodes in plan.megatron.holders]
             }
 
     def _check_leaving(self, node: int, address: str) -> None:
         plan = self.plans.get(max(self.plans, default=0))
-        if plan is None or plan.snapshots.servers.get(node) != address:
+        if plan is None or plan.megatron.servers.get(node) != address:
             return
         if plan.generation == self._stopped_plan:
             # Its snapshot may be lost by now. `_check_plan` judges what the next plan loads.
             return
-        is_holder = any(node in nodes for nodes in plan.snapshots.holders)
+        is_holder = any(node in nodes for nodes in plan.megatron.holders)
         is_saved = self._world.save.newest_step() >= plan.resume_step - 1
         is_replaced = self._snapshot is not None and self._snapshot.generation == plan.generation
         may_leave = is_saved or is_replaced or self._reported_step >= plan.resume_step
@@ -160,7 +160,7 @@ class MegatronOracle(Oracle):
 
     def overwrites(self, memory: SimMemory, slot: SlotId) -> None:
         """A writer is about to use a slot again."""
-        if memory.node not in self.plans[max(self.plans)].snapshots.servers:
+        if memory.node not in self.plans[max(self.plans)].megatron.servers:
             # A dropped node may still count a vote of its old plan, which `commits` ignores.
             return
         held = memory.shards._held.get(slot)
@@ -222,11 +222,11 @@ class MegatronOracle(Oracle):
         check(is_local or shape.rules.tensor_across_nodes, "a tensor-parallel group spans nodes")
         owed = self._owed()
         check(plan.resume_step > owed, "step %d was committed, and is lost: %s", owed, plan.reason)
-        if not plan.snapshots.holders or plan.rolls_back:
+        if not plan.megatron.holders or plan.rolls_back:
             self._snapshot = None
         self._reported_step = min(self._reported_step, plan.resume_step - 1)
         self._sound_before = None
-        kept = plan.snapshots.fallback or plan.snapshots.restore
+        kept = plan.megatron.fallback or plan.megatron.restore
         self._oldest_kept = kept.step if kept else -1
 
     def counts(self, leader: Process, committed: Mapping[Member, int]) -> None:

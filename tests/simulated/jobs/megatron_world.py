@@ -241,7 +241,7 @@ class MegatronInjector(FaultInjector):
     def _lose_with_buddy(self, rank: SimRank, seconds: float) -> None:
         """A node is lost, and at once or soon another: its buddy, or any."""
         node, agents = rank.member.device.node, self._world.agents
-        buddy = rank.plan.snapshots.buddies.get(node, node)
+        buddy = rank.plan.megatron.buddies.get(node, node)
         other = self._rng.choice((buddy, self._rng.choice(list(agents))))
         self._world.disturb(seconds + 3.0)
         self._lose_node(node, seconds)
@@ -257,7 +257,7 @@ class MegatronInjector(FaultInjector):
     def _damage(self, rank: SimRank) -> None:
         """Bits change in a node's own copies of a rank's shards, and then the rank dies."""
         worker = next(each for each in self._world.workers() if each.rank is rank)
-        memory = self._world.memories[rank.plan.snapshots.servers[rank.member.device.node]]
+        memory = self._world.memories[rank.plan.megatron.servers[rank.member.device.node]]
         self._clock.log("the shards of %s are damaged on its node", rank.member)
         held = memory.shards._held.values()
         memory.damaged |= {(each.snapshot, rank.number) for each in held}

@@ -181,7 +181,7 @@ class PacedRank(SimRank):
 
     def _load(self) -> list[Shard]:
         shards, plan = super()._load(), self.plan
-        if self.number == 0 and (plan.rolls_back or not plan.snapshots.holders):
+        if self.number == 0 and (plan.rolls_back or not plan.megatron.holders):
             self._world.save.set_aside_after(plan.resume_step - 1)
         return shards
 

@@ -148,12 +148,12 @@ class Ranks:
         return (
             (step + 1 - self.plan.resume_step) % self._job.snapshot_interval == 0
             or (rerun is not None and rerun.step - 1 <= step <= rerun.step)
-            or self._world.clock.now < self.plan.snapshots.watch_until
+            or self._world.clock.now < self.plan.megatron.watch_until
         )
 
     def _spend(self, seconds):
         clock = self._world.clock
-        watched = min(seconds, max(0.0, self.plan.snapshots.watch_until - clock.now))
+        watched = min(seconds, max(0.0, self.plan.megatron.watch_until - clock.now))
         cost = SNAPSHOT_COST * (1 - 1 / self._job.snapshot_interval)
         cost += NORMS_COST * (SCRIPTS[self._job.script].has_norms == "measured")
         clock.now += seconds + cost * watched

@@ -99,7 +99,7 @@ class _Allocation(MegatronStage):
         for snapshot, plan in snapshots.items():
             for place, member in plan.placement:
                 node = member.device.node
-                for holder in node, plan.snapshots.buddies.get(node, node):
+                for holder in node, plan.megatron.buddies.get(node, node):
                     self.memory[holder].setdefault(snapshot, set()).add(plan.megatron_rank(place))
 
     def _world_size(self, snapshot):
@@ -266,7 +266,7 @@ class _World:
         clock = self.clock
         clock.log("%s", _Shown(plan))
         self.oracle.planned(plan)
-        restore = plan.snapshots.restore
+        restore = plan.megatron.restore
         self.newest = self._reported = self._snapshots[restore][1] if restore else self._saved
         self._snapshots = {k: v for k, v in self._snapshots.items() if k.step < plan.resume_step}
         is_warm = plan.is_in_place and self._warm.keys() >= plan.members
@@ -382,7 +382,7 @@ class _Shown:
         text = f"plan {plan.generation} [{' | '.join(rows)}] from step {plan.resume_step}"
         if plan.pending_rerun:
             text += f" to rerun step {plan.pending_rerun.step}"
-        return text + ", under close watch" * bool(plan.snapshots.watch_until)
+        return text + ", under close watch" * bool(plan.megatron.watch_until)
 
 
 def faulty_world(seed):

@@ -90,7 +90,7 @@ class _Linked(SimRank):
     def _give_gradients(self, step: int) -> None:
         shape = self._world.shape
         replica, context = self.place.replica, shape.megatron.context
-        batch = shape.global_batch_size - self.plan.snapshots.deferred
+        batch = shape.global_batch_size - self.plan.megatron.deferred
         samples = samples_of(self.plan, replica, context, batch)
         words = ((replica // context, sample) for sample in samples)
         self._guest_links.link.give(("gradients", step), self.member, words)
@@ -117,7 +117,7 @@ class WholeRank(_Linked):
 
     def _training_begins(self) -> Body:
         plan, is_unfit = self.plan, self._world.flaw == "model"
-        if is_unfit and self.number == 0 and not plan.snapshots.why_no_guests:
+        if is_unfit and self.number == 0 and not plan.megatron.why_no_guests:
             if plan.guests:
                 self.refuse(UNFIT)
             self._world.has_refused = True

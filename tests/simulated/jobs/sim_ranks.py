@@ -273,10 +273,10 @@ class SimRank:
         self._votes, self._is_voting = 0, False
         self._unreported: list[StepDone] = []
         self._saved = self._attempted = -1
-        snapshots, node = plan.snapshots, worker.member.device.node
-        self._memory = self._world.memories[snapshots.servers[node]]
-        buddy = snapshots.buddies.get(node)
-        self._buddy = None if buddy is None else self._world.memories[snapshots.servers[buddy]]
+        megatron_plan, node = plan.megatron, worker.member.device.node
+        self._memory = self._world.memories[megatron_plan.servers[node]]
+        buddy = megatron_plan.buddies.get(node)
+        self._buddy = None if buddy is None else self._world.memories[megatron_plan.servers[buddy]]
         self._requests = Mailbox()
         self._on_two_nodes: set[int] = set()
         self._copy_error: ConnectionError | None = None
@@ -328,7 +328,7 @@ class SimRank:
         yield from self._join()
         yield from self._meet("built")
         self._phase_done(RecoveryPhase.REBUILD)
-        if plan.snapshots.restore is not None or plan.checkpoint is not None:
+        if plan.megatron.restore is not None or plan.checkpoint is not None:
             world.injector.happened("restoring")
             yield self._sleep(0.3)
             yield from self._reach_storage()
@@ -340,14 +340,14 @@ class SimRank:
             own = partial(structs.replace, member=self.member)
             self._unreported = [own(each) for each in shards[0].unreported]
         self._phase_done(RecoveryPhase.RESHARD)
-        if plan.snapshots.restore is not None:
+        if plan.megatron.restore is not None:
             yield from self._continue_from_loaded()
         yield from self._training_begins()
         self._phase_done(RecoveryPhase.RESUME)
 
     def _continue_from_loaded(self) -> Body:
         """No new snapshot is taken, so the loaded one must last until a step is committed."""
-        plan = self.plan.snapshots
+        plan = self.plan.megatron
         yield from self._meet("loaded")
         self._commits.awaits_slot = plan.in_place and len(plan.holders) == self.size
         if plan.commits_on_load:
@@ -363,7 +363,7 @@ class SimRank:
     def _reach_storage(self) -> Body:
         """Retry a read that fails for a while, and then leave it to the controller."""
         plan, process = self.plan, self._worker.process
-        if plan.snapshots.holders:
+        if plan.megatron.holders:
             return
         until = self._clock.now + IN_RANK_SECONDS
         while error := (yield from self._world.save.access(process, writes=False)):
@@ -375,7 +375,7 @@ class SimRank:
 
     def _load(self) -> list[Shard]:
         plan, save = self.plan, self._world.save
-        snapshot, holders = plan.snapshots.restore, plan.snapshots.holders
+        snapshot, holders = plan.megatron.restore, plan.megatron.holders
         refused = partial(CheckpointRefused, plan.generation, self.member)
         if snapshot is None:
             saved = save.checkpoints.get(plan.checkpoint.step)
@@ -384,15 +384,15 @@ class SimRank:
             return [saved]
         if not holders:
             written = next((s for f, s in save.complete().items() if f.snapshot == snapshot), None)
-            self._clock.check(written is not None, "%s is not complete", plan.snapshots.folder)
+            self._clock.check(written is not None, "%s is not complete", plan.megatron.folder)
             return written
         needed = (self.number,) if len(holders) == self.size else range(len(holders))
         return [self._read(snapshot, rank) for rank in needed]
 
     def _read(self, snapshot: SnapshotId, rank: int) -> Shard:
-        snapshots, node = self.plan.snapshots, self.member.device.node
-        for holder in sorted(snapshots.holders[rank], key=lambda each: each != node):
-            memory = self._world.memories[snapshots.servers[holder]]
+        megatron_plan, node = self.plan.megatron, self.member.device.node
+        for holder in sorted(megatron_plan.holders[rank], key=lambda each: each != node):
+            memory = self._world.memories[megatron_plan.servers[holder]]
             if self._reaches(memory) and (shard := memory.read(snapshot, rank)) is not None:
                 return shard
         raise ConnectionError(f"no node gives the shard of rank {rank}")
@@ -409,10 +409,10 @@ class SimRank:
 
     def _train(self) -> Body:
         world, last = self._world, self._world.shape.steps - 1
-        if self.plan.snapshots.saves_first:
+        if self.plan.megatron.saves_first:
             world.script.runs(self, self.plan.resume_step, only_saves=True)
             yield from self._save()
-        is_early, every = self.plan.snapshots.saves_first, world.checkpoints.every_steps
+        is_early, every = self.plan.megatron.saves_first, world.checkpoints.every_steps
         while not is_early and self.state.step < last:
             if self.plan.skips(step := self.state.step + 1):
                 self.state = replace(self.state, step=step)
@@ -478,13 +478,13 @@ class SimRank:
         self._unreported.append(StepDone(*done, started_at, 0.5, now))
 
     def _check_recovery(self, step: int) -> None:
-        plan, check = self.plan, self.plan.snapshots.check
+        plan, check = self.plan, self.plan.megatron.check
         if check is None or step != (check.known.step if check.known else plan.resume_step):
             return
         result = STEP_METRICS.as_result(step)
         is_wrong = check.known is not None and self._world.script.is_wrong_under(plan)
         seen = Evidence(structs.replace(result, loss=result.loss + is_wrong), "float32")
-        verdicts = judge(check, seen, plan.snapshots.verdicts)
+        verdicts = judge(check, seen, plan.megatron.verdicts)
         if self._speaks_for_all:
             self._worker.hear(RecoveryChecked(plan.generation, self.member, verdicts))
         if verdicts[0].stops_ranks:
@@ -552,7 +552,7 @@ class SimRank:
         """Secure the last step in a snapshot, and retry its save for checkpoint.timeout_seconds."""
         if self.state.step >= self.plan.resume_step:
             yield from self._commit_now()
-        elif self.plan.snapshots.restore is None:
+        elif self.plan.megatron.restore is None:
             return
         left, pause = self._world.checkpoints.timeout_seconds, 1.0
         while self._saved < self.state.step and left > 0.0:

@@ -112,11 +112,11 @@ class SpikeOracle(MegatronOracle):
 
     def _check_plan(self, plan):
         check, world, skipped = self._clock.check, self._world, steps_in(plan.left_out)
-        for entry in set(plan.snapshots.rollbacks) - self._planned:
+        for entry in set(plan.megatron.rollbacks) - self._planned:
             self._planned.add(entry)
             self._skipped |= steps_in(entry.skipped)
             self.rule_out(entry.resume_step)
-            source = "from memory" if plan.snapshots.holders else "from disk"
+            source = "from memory" if plan.megatron.holders else "from disk"
             kind = "skip" if entry.resume_step == entry.step else source
             world.seen["request" if entry.request else kind] += 1
         super()._check_plan(plan)

@@ -167,7 +167,7 @@ class Run:
         self.check(is_faster if plan.guests else whole == most, "failures are not packed")
 
     def check_memory(self, plan):
-        shape, whole, planned = self.shape, plan.full_tp_replicas, plan.snapshots
+        shape, whole, planned = self.shape, plan.full_tp_replicas, plan.megatron
         samples = sum(map(dict(zip(plan.rows, plan.batch_split, strict=True)).get, whole))
         steps = [(samples, planned.microbatch_group, planned.recomputed)]
         if planned.deferred:

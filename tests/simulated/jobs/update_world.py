@@ -52,7 +52,7 @@ class UpdateWorld(MegatronWorld):
         return CheckingSupervisor(self, *args)
 
     def new_rank(self, worker, plan, place):
-        return (TryingRank if plan.snapshots.trial else SimRank)(worker, plan, place)
+        return (TryingRank if plan.megatron.trial else SimRank)(worker, plan, place)
 
 
 class CheckingSupervisor(SimSupervisor):
@@ -82,7 +82,7 @@ class TryingRank(SimRank):
 
     def _compute(self, step):
         yield from super()._compute(step)
-        raises = self.plan.snapshots.trial.id.startswith(f"raises {step - self.plan.resume_step}")
+        raises = self.plan.megatron.trial.id.startswith(f"raises {step - self.plan.resume_step}")
         # A checkpoint ends the trial, and the error would be one of the job.
         if raises and self.number == self.size - 1 and self._saved < 0:
             self.raises(step, "KeyError: it is the update's fault")
@@ -94,17 +94,17 @@ class UpdateOracle(MegatronOracle):
         earlier = [each for number, each in self.plans.items() if number < plan.generation]
         if not earlier:
             return
-        before, update = earlier[-1], plan.snapshots.update
-        check, tried = self._clock.check, before.snapshots.trial
+        before, update = earlier[-1], plan.megatron.update
+        check, tried = self._clock.check, before.megatron.trial
         if tried is None:
-            check(update == before.snapshots.update, "the command changes to %s", update)
+            check(update == before.megatron.update, "the command changes to %s", update)
         elif plan.resume_step > before.resume_step:
             check(update == tried, "the state has steps of %s, and the command has not", tried.id)
         else:
-            check(update in (tried, before.snapshots.update), "the command is %s", update)
+            check(update in (tried, before.megatron.update), "the command is %s", update)
         check(not (update and update.id.startswith("raises 0")), "%s is applied", update)
-        trials = [each.snapshots.trial for each in earlier if each.snapshots.trial]
-        check(plan.snapshots.trial not in trials, "%s is tried twice", plan.snapshots.trial)
+        trials = [each.megatron.trial for each in earlier if each.megatron.trial]
+        check(plan.megatron.trial not in trials, "%s is tried twice", plan.megatron.trial)
 
     def reads(self, run_dir, finished):
         super().reads(run_dir, finished)
@@ -115,7 +115,7 @@ class UpdateOracle(MegatronOracle):
         self._clock.check(len(dict(told)) == len(told), "an update has two outcomes: %s", told)
         self._world.outcomes.update(event for _, event in told)
         for plan in self.plans.values():
-            if (update := plan.snapshots.update) is not None:
+            if (update := plan.megatron.update) is not None:
                 self._clock.check((update.id, "update_applied") in told, "%s is untold", update.id)
         errors = [each["error"] for each in entries if each["event"] == "script_error"]
         is_blamed = any("update's fault" in error for error in errors)

@@ -22,7 +22,7 @@ def test_a_guest_that_computes_samples_of_whole_replicas_too_is_found(monkeypatc
         if not isinstance(plan, Plan):
             return plan
         guests = tuple(replace(each, microbatches=each.microbatches + 1) for each in plan.guests)
-        return replace(plan, snapshots=replace(plan.snapshots, guests=guests))
+        return replace(plan, megatron=replace(plan.megatron, guests=guests))
 
     monkeypatch.setattr(megatron_job, "plan_restart", with_one_more)
     assert "has the samples" in first_violation(world=GuestWorld)[0]

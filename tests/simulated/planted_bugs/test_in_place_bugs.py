@@ -44,7 +44,7 @@ def test_a_process_that_is_kept_through_an_update_is_found(monkeypatch):
     adopt = Restarts._adopt
 
     def whatever_the_command(worker, plan, now):
-        worker._command = plan.snapshots.command
+        worker._command = plan.megatron.command
         return adopt(worker, plan, now)
 
     monkeypatch.setattr(Restarts, "_adopt", whatever_the_command)

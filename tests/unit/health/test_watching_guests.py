@@ -13,7 +13,7 @@ from everstep.elastic.controller.slow_devices import SlowDevices
 from everstep.elastic.controller.stalls import Stalls
 from everstep.elastic.planning.job_shape import MegatronRules
 from everstep.elastic.planning.megatron.planner import MegatronPlanner
-from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
+from everstep.elastic.protocol.snapshots import Guest, MegatronPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.health.hangs import StackSnapshot, diagnose
@@ -123,8 +123,8 @@ def test_a_guest_that_is_too_busy_for_heartbeats_has_not_ignored_its_order():
 def slow_slots(seconds):
     """Which places are found slow at TP4 x DP2, where replica 1 is a guest without slot 0."""
     cluster = start(job_shape(tensor=4, replicas=2))
-    guests = SnapshotPlan(servers={}, buddies={}, guests=(Guest((1,), 2),))
-    plan = msgspec.structs.replace(cluster.without_places((1, 0, 0)).next_plan(), snapshots=guests)
+    guests = MegatronPlan(servers={}, buddies={}, guests=(Guest((1,), 2),))
+    plan = msgspec.structs.replace(cluster.without_places((1, 0, 0)).next_plan(), megatron=guests)
     found = SlowDevices(
         MegatronPlanner(dataclasses.replace(cluster.shape, megatron=MegatronRules())), 60.0
     )

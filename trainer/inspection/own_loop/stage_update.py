@@ -20,12 +20,12 @@ from everstep.trainer.config.updated import SOURCES, sources_of, with_update
 from everstep.trainer.data.own_loop.identity import fingerprints
 from everstep.trainer.launch.own_loop.run_spec import checked_data
 from everstep.trainer.model.own_loop.fit import validated_metadata
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 
 def main() -> None:
     """Validate the `everstep update` request on standard input, and print the result as JSON."""
-    snapshot.install()
+    code_archive.install()
     payload, order = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[str, CheckUpdate])
     checked = check_stages(Payload.model_validate_json(payload), order)
     print(f"\n{msgspec.json.encode(checked).decode()}")

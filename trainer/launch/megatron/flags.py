@@ -20,7 +20,7 @@ from everstep.trainer.launch.megatron.first_save import with_first_save
 from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.reader import READING
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.plain_load import PlainLoad
 
 
@@ -36,11 +36,11 @@ class Flags(msgspec.Struct, frozen=True, tag="Flags"):
     """`sys.path` as the script left it."""
     missing: str = ""
     """A phrase that says what this machine lacks to run the script's flags, or an empty string."""
-    imports: tuple[snapshot.Import, ...] = ()
+    imports: tuple[code_archive.Import, ...] = ()
     """The script's imports of libraries, which a standby process may make in advance."""
     own_save: str | None = None
     """The --save of a script that runs without hooks, if it is known. everstep never uses it."""
-    start: snapshot.Start = snapshot.Start()
+    start: code_archive.Start = code_archive.Start()
     supplied: list[str] = []
     """A sentence for each switch or variable that the command lacks, and that the ranks get."""
     folders: tuple[str, ...] = ()
@@ -60,7 +60,7 @@ def why_unread(script: Script, protection: str) -> str:
             f"everstep cannot look into the program {script.path}; end the command with `python "
             "SCRIPT ARGS`, using the Python that has everstep"
         )
-    if (code := snapshot.current()) is not None and not may_use_megatron(code):
+    if (code := code_archive.current()) is not None and not may_use_megatron(code):
         return "the script does not import Megatron; train with megatron.training.pretrain"
     return ""
 

@@ -31,12 +31,12 @@ from everstep.health.events import DeviceId
 from everstep.trainer.megatron_loop.adapter.preloading import changes_since
 from everstep.trainer.megatron_loop.worker import early, shared_imports
 from everstep.trainer.model import reader
-from everstep.trainer.script import snapshot
-from everstep.trainer.script.snapshot import Import, Snapshot, Stamp
+from everstep.trainer.script import code_archive
+from everstep.trainer.script.code_archive import Import, Snapshot, Stamp
 
 PRELOAD: Final = ("everstep.trainer.megatron_loop.preload", "everstep.trainer.cli.main")
 LATE_VARIABLES: Final = {
-    snapshot.ARCHIVE,
+    code_archive.ARCHIVE,
     "EVERSTEP_STORE_PASSWORD",
     "NCCL_SOCKET_IFNAME",
     "SLURM_PTY_PORT",
@@ -50,7 +50,7 @@ class HeadStart:
     def __init__(self, preload: tuple[str, ...] = PRELOAD) -> None:
         # Every agent sets this default before it starts a fork server.
         self._variables = {"OMP_NUM_THREADS": "1", **os.environ}
-        self._variables.pop(snapshot.ARCHIVE, None)
+        self._variables.pop(code_archive.ARCHIVE, None)
         self._folders = _import_folders()
         self._storage_errors = StartWatch.errors_outlasted
         self._lock = threading.RLock()
@@ -118,7 +118,7 @@ class HeadStart:
             and self._folders == _import_folders()
             # During an outage, a library may have taken an optional package for missing.
             and self._storage_errors == StartWatch.errors_outlasted
-            and _is_same(self._code, snapshot.current())
+            and _is_same(self._code, code_archive.current())
         )
 
     def _expect(self, code: Snapshot | None, gpus: Collection[int]) -> None:
@@ -178,7 +178,7 @@ def last_code(find_run_dir: Callable[[], Path | None]) -> Snapshot | None:
         run_dir = find_run_dir()
         if run_dir is None or (run_dir / CODE_FILE).stat().st_uid != os.getuid():
             return None
-        code = snapshot.read_archive(run_dir / CODE_FILE)
+        code = code_archive.read_archive(run_dir / CODE_FILE)
         if not code.lacks_values and all(_is_unedited(it, code) for it in code.imported.values()):
             return code
     return None

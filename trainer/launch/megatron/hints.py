@@ -32,7 +32,7 @@ from everstep.trainer.launch.megatron.hidden_runs import has_similar_run, named_
 from everstep.trainer.launch.megatron.source_search import calls_own_loop, runs_megatron_lm_itself
 from everstep.trainer.launch.preflight import count_accelerators
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 Read = Callable[[Script], Flags]
 _UNREADABLE: Final = "the script cannot be read"
@@ -137,7 +137,7 @@ def job_code(config: RunConfig) -> Code | None:
     script = config.script.called
     assert script is not None
     open_script(script)
-    if (kept := snapshot.current()) is not None and kept.is_complete:
+    if (kept := code_archive.current()) is not None and kept.is_complete:
         return final_code((), ())
     flags = hint_for_file(megatron_flags.read_flags, config)
     if config.megatron.facts_from == "read":
@@ -150,7 +150,7 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
     try:
         return read(script), ""
     except Inconclusive as error:
-        code = snapshot.current()
+        code = code_archive.current()
         if code is not None and calls_own_loop(code):
             raise ModelRefused(str(error)) from None
         last_line = gist(str(error).strip().splitlines()[-1])
@@ -185,14 +185,14 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
             or parsed.settings["megatron"].get("why_no_snapshots") == TRAINS_NOTHING
         ):
             return parsed
-    start = snapshot.Start()
+    start = code_archive.Start()
     with suppress(OSError):
-        start = snapshot.read_archive(run_dir / CODE_FILE).start
+        start = code_archive.read_archive(run_dir / CODE_FILE).start
     return Flags(facts, [], (), (), start=start)
 
 
 def _of_command_line(read: Read, script: Script) -> Flags | None:
-    code = snapshot.current()
+    code = code_archive.current()
     if code is None or not runs_megatron_lm_itself(code):
         return None
     arguments = code.home, *script.arguments

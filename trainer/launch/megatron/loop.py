@@ -44,7 +44,7 @@ from everstep.trainer.megatron_loop import entry
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.megatron_shape import obstacles_of
 from everstep.trainer.process.accelerators import accelerator_of
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.views.plan_formatting import after_a_loss
 from everstep.trainer.views.plan_megatron import memory_warning
 from everstep.trainer.views.progress_text import no_snapshots
@@ -142,7 +142,7 @@ class MegatronLoop(Loop[MegatronStart]):
                 with suppress(ValueError):
                     if (gpu := accelerator_of(device, config.cluster, present)) is not None:
                         gpus[device] = gpu
-        begun.confirm(snapshot.current(), gpus)
+        begun.confirm(code_archive.current(), gpus)
         return begun.take
 
     def _start_problems(self, found: MegatronStart, run_dir: Path) -> Iterator[str]:
@@ -150,7 +150,7 @@ class MegatronLoop(Loop[MegatronStart]):
 
     def _code(self, role: Role) -> Code | None:
         script = self.config.script.called
-        kept = snapshot.current()
+        kept = code_archive.current()
         if role.nodes and script and kept and kept.lacks_values:
             # Only the script knows where its secrets are. Without them, nothing is preloaded.
             with suppress(ModelRefused):

@@ -18,7 +18,7 @@ from everstep.trainer.config.parallel_sizes import parallel_sizes, unfollowed_ch
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.megatron.start import ANEW, MegatronStart
 from everstep.trainer.launch.resume import NotResumable
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 
 def changed_sizes(written: SnapshotId, last: LastLoad, config: RunConfig) -> str:
@@ -32,7 +32,7 @@ def changed_sizes(written: SnapshotId, last: LastLoad, config: RunConfig) -> str
 
 def is_guessed(config: RunConfig) -> bool:
     """Return whether the sizes come neither from a read of the script nor from its ranks."""
-    return snapshot.is_guessed() and config.megatron.facts_from == "read"
+    return code_archive.is_guessed() and config.megatron.facts_from == "read"
 
 
 def _is_bound_to_rank(first_shard: Path) -> bool:

@@ -14,7 +14,7 @@ from everstep.trainer.launch.megatron.start import MegatronStart
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.launch.resume import NotResumable, earlier_run
 from everstep.trainer.model.megatron_shape import obstacles_of
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.views.plan_megatron import restart_after_a_loss
 
 
@@ -58,7 +58,7 @@ class RestartsLoop(MegatronLoop):
 
     def _code(self, role: Role) -> None:
         """Keep no copy of the code, because the command reads its files itself."""
-        snapshot.release()
+        code_archive.release()
 
     def dry_run_notes(self) -> Iterator[str]:
         """Name the level of protection, and say what a lost GPU would cost."""

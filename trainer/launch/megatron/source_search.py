@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from everstep.trainer.script.snapshot import Snapshot
+from everstep.trainer.script.code_archive import Snapshot
 
 _MAY_LEAD_THERE: Final = re.compile(
     rb"(?i:megatron)|everstep|sys\.path|\b(runpy|importlib|pkgutil|hydra|__import__|exec)\b"

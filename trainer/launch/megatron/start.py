@@ -30,7 +30,7 @@ from everstep.trainer.config.updated import updated
 from everstep.trainer.launch.resume import (
     Resumable,
 )
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 ANEW: Final = "To start again from the initial weights, choose another --save and --run-dir."
 
@@ -104,7 +104,7 @@ class MegatronStart(Resumable):
         """Return whether the run has completed its steps, allowing for any `everstep update`."""
         if self.earlier is None or (self.is_ordered and self.abandoned):
             return False
-        if config.megatron.facts_from != "read" or snapshot.is_guessed():
+        if config.megatron.facts_from != "read" or code_archive.is_guessed():
             # Only the ranks can tell whether the script now asks for more steps.
             return False
         # Another command may have more to do after the last step, such as a longer evaluation.

@@ -17,7 +17,7 @@ from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.config.versions import PACKAGE_INFO, check_own_loop_versions, megatron_version
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.own_loop.metadata import inspect_model, model_metadata
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 READING = "everstep.trainer.inspection.own_loop.script"
 
@@ -101,12 +101,12 @@ def use_checkout(script: str) -> None:
     Raises ModelRefused if the checkout's version differs from the installed one. Only
     everstep's loop needs this, because it imports Megatron before the script does.
     """
-    folder = snapshot.script_folder(script)
+    folder = code_archive.script_folder(script)
     info = folder / PACKAGE_INFO
     chosen = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    if not snapshot.exists(info) or folder in (Path(entry).resolve() for entry in chosen):
+    if not code_archive.exists(info) or folder in (Path(entry).resolve() for entry in chosen):
         return
-    theirs = megatron_version(snapshot.source(info).decode())
+    theirs = megatron_version(code_archive.source(info).decode())
     with suppress(ImportError):
         if not (installed := version("megatron-core")).startswith(theirs):
             raise ModelRefused(

@@ -24,7 +24,7 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter import imports
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE, MEGATRON_LOOP, Statement
-from everstep.trainer.script.snapshot import Import
+from everstep.trainer.script.code_archive import Import
 
 _OF_CUDA: Final = re.compile(r"CUDA_(?!VISIBLE)|PYTORCH_(\w+_)?ALLOC_CONF")
 

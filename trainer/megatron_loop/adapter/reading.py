@@ -59,7 +59,7 @@ from everstep.trainer.megatron_loop.adapter.tripwires import (
 )
 from everstep.trainer.megatron_loop.adapter.wrapping import Call, around, wrap
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.recipe import RUNNING, Called
 from everstep.trainer.script.tracebacks import users_frames, users_traceback
 
@@ -87,7 +87,7 @@ class Findings:
     supplied: list[str] = field(default_factory=list)
     """A sentence for each switch or variable that the command lacks, and that the ranks get."""
     variables: dict[str, str] = field(default_factory=dict)
-    imports: list[snapshot.Import] = field(default_factory=list)
+    imports: list[code_archive.Import] = field(default_factory=list)
     error: str = ""
     """The error that stopped the script, unless Megatron has rejected its flags."""
     bridge_loading: Namespace | None = None
@@ -205,7 +205,7 @@ class _Reader:
         imports.when_imported(imports.MEGATRON_LOOP, partial(self.final, self.install))
         bridge_config.intercept(self.validate_bridge, self.end)
         self.found.imports = self._recording.enter_context(preloading.recorded_imports())
-        self.final(partial(snapshot.run_command, self.script))
+        self.final(partial(code_archive.run_command, self.script))
         self.end(NoHooks(_ENDED))
 
     def end(self, outcome: Namespace | BaseException) -> NoReturn:

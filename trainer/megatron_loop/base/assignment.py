@@ -13,7 +13,7 @@ from everstep.elastic.agent.processes import WorkerSpec
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.protocol.messages import PhaseDone, RecoveryPhase, SaveRequested
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.snapshots import Guest, SnapshotPlan
+from everstep.elastic.protocol.snapshots import Guest, MegatronPlan
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.worker.link import AgentLink, Assigned
 from everstep.ntp.layout.groups import Coordinate
@@ -61,9 +61,11 @@ class Assignment:
     @property
     def needs_hooks(self) -> bool:
         """Whether the plain command would train something else than this plan does."""
-        snapshots = self.snapshots
-        resumes = self.plan.checkpoint is not None or snapshots.restore is not None
-        return bool(resumes or self.plan.left_out or snapshots.abandoned or snapshots.update)
+        megatron_plan = self.megatron
+        resumes = self.plan.checkpoint is not None or megatron_plan.restore is not None
+        return bool(
+            resumes or self.plan.left_out or megatron_plan.abandoned or megatron_plan.update
+        )
 
     @property
     def guest(self) -> Guest | None:
@@ -104,10 +106,10 @@ class Assignment:
         return self.spec.member.device.node
 
     @property
-    def snapshots(self) -> SnapshotPlan:
-        """The plan's snapshot settings: where snapshots are stored, and which one is loaded."""
-        assert self.plan.snapshots is not None, "the plan is for everstep's own loop"
-        return self.plan.snapshots
+    def megatron(self) -> MegatronPlan:
+        """The plan's fields for Megatron's loop, such as its guests and the snapshot to load."""
+        assert self.plan.megatron is not None, "the plan is for everstep's own loop"
+        return self.plan.megatron
 
     @property
     def title(self) -> str:

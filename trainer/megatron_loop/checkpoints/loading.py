@@ -64,7 +64,7 @@ def prepare_load(
     )
     own = assignment.config.megatron.load.own_non_persistent(save)
     source = Path(save)
-    if assignment.snapshots.restore is None and (plan.checkpoint or (own and folders.is_loaded)):
+    if assignment.megatron.restore is None and (plan.checkpoint or (own and folders.is_loaded)):
         folders = folders._replace(non_persistent=0)
         if own and _in_save(assignment, partial(_is_only_in, save, own, plan.resume_step)):
             folders = folders._replace(non_persistent=plan.resume_step)
@@ -78,7 +78,7 @@ def prepare_load(
             yield
 
     loads = kind(guard, folders)
-    if assignment.snapshots.restore is not None:
+    if assignment.megatron.restore is not None:
         loads.load_snapshot(restore)
     elif plan.checkpoint is not None:
         # Megatron reads its tracker even if it is told which iteration to load.
@@ -88,8 +88,8 @@ def prepare_load(
     elif _loads_from_save(assignment):
         if plan.resume_step and not assignment.config.megatron.load.renumbers:
             _in_save(assignment, partial(mend_tracker, source, plan.resume_step))
-        elif assignment.snapshots.abandoned and not assignment.config.megatron.load.renumbers:
-            _in_save(assignment, partial(_return_to_release, save, assignment.snapshots.abandoned))
+        elif assignment.megatron.abandoned and not assignment.config.megatron.load.renumbers:
+            _in_save(assignment, partial(_return_to_release, save, assignment.megatron.abandoned))
         loads.load_as_at_job_start(plan.resume_step)
     hooks.attach(loads)
 
@@ -102,7 +102,7 @@ def _verify_repeat(assignment: Assignment, votes: Votes, source: Path) -> None:
     plan = assignment.plan
     flags = assignment.config.megatron.load
     save = assignment.config.checkpoint.location
-    if assignment.snapshots.restore is not None or not plan.resume_step:
+    if assignment.megatron.restore is not None or not plan.resume_step:
         return
     if plan.checkpoint is not None:
         seals = Seals(save, None if source == Path(save) else source)
@@ -161,15 +161,17 @@ def move_skipped(assignment: Assignment, iteration: int) -> None:
     """
     plan = assignment.plan
     config = assignment.config
-    snapshots = assignment.snapshots
+    megatron_plan = assignment.megatron
     if assignment.rank:
         return
     if plan.left_out:
         print(f"everstep: {how_to_skip(config, plan.left_out)}", flush=True)
     if not config.checkpoint.is_on:
         return
-    abandoned = Range(iteration, snapshots.abandoned) if snapshots.abandoned > iteration else None
-    if snapshots.holders and not (plan.rolls_back or abandoned):
+    abandoned = (
+        Range(iteration, megatron_plan.abandoned) if megatron_plan.abandoned > iteration else None
+    )
+    if megatron_plan.holders and not (plan.rolls_back or abandoned):
         # Nothing is skipped, and a recovery from memory must not depend on storage.
         return
     save = config.checkpoint.location
@@ -194,7 +196,7 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
     is_changed = before is not None and before.flags != flags
     is_ordered = False
     if before is not None and plan.checkpoint is None:
-        if assignment.snapshots.restore is None:
+        if assignment.megatron.restore is None:
             is_ordered = is_changed or before.is_ordered
         elif before.is_ordered and not is_changed and before.tracked == tracked:
             # Still no checkpoint has the result of that order.
@@ -227,7 +229,7 @@ def _record_load(assignment: Assignment, iteration: int) -> None:
         write_last_load(save, record)
     except OSError as error:
         # A full disk must not keep a requeued job from training.
-        if assignment.snapshots.abandoned:
+        if assignment.megatron.abandoned:
             raise
         print(f"WARNING: The next start may not notice changed loading flags: {error}")
         if before is not None and before.parallel_sizes not in ({}, sizes):

@@ -83,7 +83,7 @@ class SaveVerdicts:
         """Find out what earlier plans knew, unless that is done. Repeat it if storage fails."""
         if self._has_recalled:
             return
-        plan = self._assignment.snapshots
+        plan = self._assignment.megatron
         record: OwnFilesRecord | None = self.record
         if iteration and not plan.holders and not self.record.files:
             record = from_storage(lambda: self._read(iteration), self._interruption)
@@ -174,7 +174,7 @@ class SaveVerdicts:
         with suppress(FileNotFoundError, msgspec.DecodeError):
             content = Path(self._location, RECORD).read_bytes()
             record = msgspec.json.decode(content, type=OwnFilesRecord)
-        if self._assignment.snapshots.restore is not None or loaded <= record.watched:
+        if self._assignment.megatron.restore is not None or loaded <= record.watched:
             return record
         load = self._assignment.config.megatron.load.folder
         tree = self._tree if self._assignment.plan.checkpoint or not load else self._tree_of(load)

@@ -96,7 +96,7 @@ class Saves:
         self._reporting = ThreadPoolExecutor(1, "checkpoint-reports")
         writing = partial(watch.during, Activity.SAVING)
         tidy = self._non_persistent_begins
-        self._may_repeat_save = assignment.snapshots.restore is not None
+        self._may_repeat_save = assignment.megatron.restore is not None
         errors = SaveErrors(
             self._agree,
             self._record_failure,
@@ -301,7 +301,7 @@ class Saves:
         is_cleared = False
         if folder := self._idle_non_persistent_folder():
             self._kept.remove_partial_non_persistent(folder, iteration)
-            if self._assignment.snapshots.restore is not None:
+            if self._assignment.megatron.restore is not None:
                 is_cleared = remove_repeated_non_persistent(folder, iteration, self._writer.check)
             if not self._is_in_spike():
                 self._reporting.submit(self._tidy, self._remove_superseded_snapshots)

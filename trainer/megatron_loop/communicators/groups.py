@@ -122,7 +122,7 @@ class Groups:
             self._why_none_are_kept = why
         if self._agreed is not None:
             return
-        if self._why_none_are_kept or not assignment.snapshots.in_place:
+        if self._why_none_are_kept or not assignment.megatron.in_place:
             self._agreed = agreement.Inventory()
             pool.evict(pool.idle, NEW_MEMBER)
             return
@@ -144,7 +144,7 @@ class Groups:
             return made[0].backend
 
         # A split needs all ranks of the world, but only a group's members know if they kept it.
-        may_split = not self._assignment.snapshots.in_place
+        may_split = not self._assignment.megatron.in_place
         with (
             self._registering,
             backends.provided_by(provide, call.arguments["backend"], may_split=may_split),

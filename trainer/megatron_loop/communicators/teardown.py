@@ -196,7 +196,7 @@ class Teardown:
         plan = self._assignment.plan
         token = self._assignment.spec.token
         node = communicator.key.members[communicator.identity % communicator.size].device.node
-        agent = self._assignment.snapshots.rendezvous.get(node, plan.rendezvous)
+        agent = self._assignment.megatron.rendezvous.get(node, plan.rendezvous)
         key = f"{plan.generation}/communicator {communicator.identity}"
         try:
             with closing(RendezvousStore(agent, ANSWER_SECONDS, token)) as store:

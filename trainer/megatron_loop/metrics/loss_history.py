@@ -49,7 +49,7 @@ def restore(
 ) -> None:
     """Add the steps `before` a step to an empty curve. `saved` has a snapshot's values, if any."""
     # An update or a new phase may bring other data, with another loss.
-    if assignment.snapshots.trial is not None:
+    if assignment.megatron.trial is not None:
         return
     phases = getattr(library.current().arguments(), "phase_transition_iterations", None) or ()
     begun = [step for step in phases if step <= assignment.plan.resume_step]

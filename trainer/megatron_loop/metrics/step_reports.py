@@ -109,7 +109,7 @@ class StepReports:
             loss_history.restore(self._curve, assignment, values, before)
         for done in unreported:
             own = replace(done, member=assignment.spec.member, own_seconds=0.0, memory=None)
-            if assignment.snapshots.folder:
+            if assignment.megatron.folder:
                 # The step may be from an earlier start, whose plans the controller does not know.
                 own = replace(own, generation=assignment.plan.generation, started_at=now, at=now)
                 own = replace(own, peak_memory_bytes=None)

@@ -31,7 +31,7 @@ from everstep.trainer.megatron_loop.base.assignment import Assignment
 from everstep.trainer.megatron_loop.base.interruption import Interruption
 from everstep.trainer.megatron_loop.communicators.c10d import what_torch_lacks
 from everstep.trainer.megatron_loop.rank.differences import Comparison
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 _LOADING: Final = (
     *FLAGS[Treatment.SELECTS].split(),
@@ -47,7 +47,7 @@ def confirm_facts(
     do_without_snapshots: Callable[[str], None],
 ) -> None:
     """Attach the hooks that confirm the facts. Rank 0 calls this until its command has trained."""
-    plan = assignment.snapshots
+    plan = assignment.megatron
     megatron = assignment.config.megatron
     # Bridge builds its grids later, and on fewer GPUs they are of everstep's making.
     lacks_grids = megatron.modules and (megatron.bridge or not assignment.has_all_replicas)
@@ -67,12 +67,12 @@ class _Confirmation:
         self._link = link
         self._interruption = interruption
         self._do_without_snapshots = do_without_snapshots
-        code = snapshot.current()
-        self._start = code.start if code else snapshot.Start()
+        code = code_archive.current()
+        self._start = code.start if code else code_archive.Start()
         self._grids = Grids()
         self._unedited = UneditedFlags()
         self._has_flags = False
-        plan = assignment.snapshots
+        plan = assignment.megatron
         self._comparison = Comparison(
             hint=assignment.config,
             iteration=assignment.plan.resume_step,

@@ -67,7 +67,7 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
         # The full job may still load the snapshot, which would save its committed steps.
         is_full = assignment.has_all_replicas
         kind = RecoveryKind.SAME_LAYOUT if is_full else RecoveryKind.FEWER_REPLICAS
-        plan = assignment.snapshots
+        plan = assignment.megatron
         verdicts = judge_restore(kind, str(error), plan.verdicts, is_in_place=plan.in_place)
         return RecoveryChecked(generation, member, verdicts)
     if isinstance(error, GuestUnfit):
@@ -81,12 +81,12 @@ def report_of(error: BaseException, assignment: Assignment, step: int) -> Worker
         return CheckpointRefused(generation, member, assignment.plan.checkpoint, describe(error))
     if (
         isinstance(error, SnapshotLost)
-        and assignment.snapshots.folder
-        and assignment.snapshots.restore
+        and assignment.megatron.folder
+        and assignment.megatron.restore
     ):
         # No agent holds this snapshot, so no agent would report the damage.
         on_disk = CheckpointId(
-            assignment.snapshots.restore.step, assignment.snapshots.restore.generation
+            assignment.megatron.restore.step, assignment.megatron.restore.generation
         )
         return CheckpointRefused(generation, member, on_disk, describe(error), Tier.LOCAL)
     cause, text = classify(error)

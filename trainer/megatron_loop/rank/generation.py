@@ -97,15 +97,15 @@ class Generation(ABC):
         self._resources.callback(hooks.detach_all)
         assignment = self._assignment
         # A warm spare has installed its hooks without a plan.
-        features.switch_off(assignment.snapshots.without)
+        features.switch_off(assignment.megatron.banned_features)
         # What the script prints from then on may be about garbage.
         mark = mark_of(assignment.rank, assignment.plan.generation, LEAVES)
         self._interruption.then(lambda: sys.stdout.write(f"{mark}\n"))
-        if assignment.guest or assignment.snapshots.restore is None:
+        if assignment.guest or assignment.megatron.restore is None:
             # Guests take no snapshots, and loading a checkpoint needs host memory of its own.
             pinned_buffers.release()
         forget_peak_memory()
-        is_updated = assignment.snapshots.command is not None
+        is_updated = assignment.megatron.command is not None
         hooks.attach(library.current(), Hyperparameters(is_updated=is_updated))
         if assignment.plan.left_out:
             hooks.attach(Skips(assignment.plan.left_out))
@@ -153,7 +153,7 @@ class _InFullReplica(Generation):
             PlannedWorld(assignment.rank, assignment.world_size),
             SameInputs(baseline),
         )
-        if assignment.plan.checkpoint is None and assignment.snapshots.restore is None:
+        if assignment.plan.checkpoint is None and assignment.megatron.restore is None:
             hooks.attach(InitialWeights(assignment))
         # A job file or an update may have set it without the launcher's notes.
         if assignment.rank == 0 and (warning := ignored_tolerance(assignment.config)):
@@ -164,7 +164,7 @@ class _InFullReplica(Generation):
             rendezvous = self._meet_guests(self._world.store_for_guests())
             replicas = divide_global_batch(assignment)
             guests = GuestExchange(assignment, link, rendezvous, replicas, soundness)
-        elif not (assignment.has_all_replicas and Deferral.of(assignment.snapshots).is_exact):
+        elif not (assignment.has_all_replicas and Deferral.of(assignment.megatron).is_exact):
             divide_global_batch(assignment)
         hooks.attach(Phases(assignment.spec.token))
         if assignment.rank == 0:

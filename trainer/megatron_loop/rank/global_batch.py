@@ -62,7 +62,7 @@ def batch_plan(assignment: Assignment) -> BatchPlan:
     guests = assignment.plan.guests
     own = assignment.guest
     train = config.train
-    planned = assignment.snapshots
+    planned = assignment.megatron
     fit = Fit(planned.recomputed, planned.microbatch_group)
     catch_up_fit = None
     if own:

@@ -53,7 +53,7 @@ from everstep.trainer.megatron_loop.base.assignment import Assignment, Assignmen
 from everstep.trainer.megatron_loop.rank.inbox import Inbox
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
 from everstep.trainer.megatron_loop.warm_up.run import warm_up
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import on_exec
 
 if TYPE_CHECKING:
@@ -70,7 +70,9 @@ class Rank:
     None of them depends on a plan. `preloaded` has the script's imports that were made in advance.
     """
 
-    def __init__(self, worker: Connection, gpu: Gpu, preloaded: Sequence[snapshot.Import]) -> None:
+    def __init__(
+        self, worker: Connection, gpu: Gpu, preloaded: Sequence[code_archive.Import]
+    ) -> None:
         self._link = AgentLink(worker)
         self._gpu = gpu
         self._preloaded = preloaded
@@ -102,7 +104,7 @@ class Rank:
         if assignment.config.megatron.may_stay:
             when_imported("torch", partial(self._pool_communicators, assignment))
         script = assignment.config.script.called
-        if script and snapshot.is_guessed():
+        if script and code_archive.is_guessed():
             on_exec(script, lambda _: self._check_exec(assignment))
         self._take_part(assignment)
         self._follow_plans(self._leave(assignment))
@@ -162,7 +164,7 @@ class Rank:
         Only GPU and memory errors, which also end the worker, are raised.
         """
         setproctitle(assignment.title)
-        how = RESTARTS if assignment.snapshots.holders else STARTS
+        how = RESTARTS if assignment.megatron.holders else STARTS
         sigterm.handled.clear()
         print(mark_of(assignment.rank, assignment.plan.generation, how))
         debug_log.debug("rank %d of generation %d", assignment.rank, assignment.plan.generation)
@@ -361,7 +363,7 @@ class Rank:
                     self._watch = Watch(self._gpu, order, self._link, _own_gpu)
                 if not self._has_hooks:
                     megatron = order.config.megatron
-                    banned = order.snapshots.without if isinstance(order, Assignment) else ()
+                    banned = order.megatron.banned_features if isinstance(order, Assignment) else ()
                     install_hooks(
                         is_bridge=megatron.bridge, is_mimo=bool(megatron.modules), banned=banned
                     )
@@ -377,7 +379,7 @@ class Rank:
 
     def _look_for_handler(self, order: Assignment | WarmUp) -> None:
         """Ask for time to handle SIGTERM, in the ranks that torchrun would have too."""
-        if isinstance(order, WarmUp) or order.guest or order.snapshots.saves_first:
+        if isinstance(order, WarmUp) or order.guest or order.megatron.saves_first:
             return
         if sigterm.follow_new_handler():
             self._link.send(HandlesSigterm())
@@ -481,7 +483,7 @@ def _run_script(order: Assignment | WarmUp) -> None:
     script = order.config.script.called
     assert script is not None
     try:
-        snapshot.run_command(script)
+        code_archive.run_command(script)
     except SystemExit as exit:
         from everstep.trainer.megatron_loop.base.errors import Stopped
 

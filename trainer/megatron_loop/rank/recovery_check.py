@@ -45,8 +45,8 @@ class RecoveryCheck:
         self._link = link
         self._watch = watch
         self._votes = votes
-        self._check = assignment.snapshots.check
-        self._verdicts = {verdict.kind: verdict for verdict in assignment.snapshots.verdicts}
+        self._check = assignment.megatron.check
+        self._verdicts = {verdict.kind: verdict for verdict in assignment.megatron.verdicts}
         self._dispute: Dispute | None = None
         self._withheld: tuple[Verdict, ...] = ()
         """The verdicts on the disputed step, which wait for the second step."""
@@ -128,7 +128,7 @@ class RecoveryCheck:
             # No snapshot is there to repeat this step from, so the mismatch stands.
             self._report(self._withheld)
         check = self._check
-        earlier = self._assignment.snapshots.verdicts
+        earlier = self._assignment.megatron.verdicts
         if check is None or (check.known is not None and step < check.known.step):
             return
         self._check = None

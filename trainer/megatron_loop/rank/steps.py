@@ -162,7 +162,7 @@ class Steps:
         self._has_awaited_files = False
         self._resume: Resume | None = None
         """The recovery from a snapshot, until its first step begins."""
-        if assignment.snapshots.restore is not None:
+        if assignment.megatron.restore is not None:
             self._resume = Resume(assignment, votes, self._own, self._interruption)
             resources.callback(self._resume.close)
         self._check = RecoveryCheck(assignment, link, watch, votes)
@@ -227,7 +227,7 @@ class Steps:
             index = self._resume.load(state)
             self._reports.take_over(index.unreported, self._resume.values)
             # A snapshot on disk may be from an earlier start, whose time is not part of this step.
-            if not assignment.snapshots.folder:
+            if not assignment.megatron.folder:
                 self._reports.add_save(index.save_seconds)
             self._owes_checkpoint = index.owes_checkpoint
             self._being_saved = self._resume.values.get(BEING_SAVED)
@@ -257,7 +257,7 @@ class Steps:
         hooks.attach(LoopStart(self._loop_begins), audit.SavedEntries(self.do_without_snapshots))
         if self._resume is not None:
             self._state.load_random_states()
-            if assignment.snapshots.commits_on_load:
+            if assignment.megatron.commits_on_load:
                 self._exchange_metrics("loaded")
                 self._report(self._done)
         self._guests.training_begins(self._loop.training_callback, self._own.outside_optimizer())
@@ -328,9 +328,9 @@ class Steps:
     def _check_megatron(self) -> None:
         """Do without snapshots if this node's Megatron lacks what they need."""
         why = features.why_no_snapshots(has_fsdp=any(map(is_megatron_fsdp, self._state.model)))
-        if why and self._assignment.snapshots.restore is not None:
+        if why and self._assignment.megatron.restore is not None:
             raise RuntimeError(f"The snapshot cannot be loaded, because {why}. {features.REMEDY}.")
-        why = why or self._assignment.snapshots.without.get(Subject.SNAPSHOTS, "")
+        why = why or self._assignment.megatron.banned_features.get(Subject.SNAPSHOTS, "")
         self._can_read_state = not why
         self._schedule.rule_out(why)
 
@@ -340,7 +340,7 @@ class Steps:
         """Before this plan's first step, save any checkpoint that is due."""
         self._loop_begins()
         self._save_if_owed()
-        if self._assignment.snapshots.saves_first:
+        if self._assignment.megatron.saves_first:
             self.loop_exits()
             self._loop.finish_saving()
             raise SystemExit
@@ -527,7 +527,7 @@ class Steps:
             # A suspect step may be run once more, be skipped, or halt the job.
             or (rerun is not None and rerun.step - 1 <= step <= rerun.step)
             # Only a rerun from the same weights can convict a GPU that errs now and then.
-            or self._assignment.spec.clock.now() < self._assignment.snapshots.watch_until
+            or self._assignment.spec.clock.now() < self._assignment.megatron.watch_until
         )
 
     def _has_unreported_save(self, step: int) -> bool:
@@ -676,9 +676,9 @@ class Steps:
             return "the job cannot rely on its snapshots"
         if 0 < reading.point.grad_norm < math.inf and not self._may_be_warm:
             return "the gradients are finite, and the job has only just begun"
-        if self._assignment.snapshots.trial and not self._reports.has_committed:
+        if self._assignment.megatron.trial and not self._reports.has_committed:
             return "a rerun would revert the update that is on trial"
-        start_seconds = max(self._start_seconds, self._assignment.snapshots.start_seconds)
+        start_seconds = max(self._start_seconds, self._assignment.megatron.start_seconds)
         restart_seconds = start_seconds + self._reports.uncommitted_seconds
         why = self._vetoes.why_not_now(self._loop.seconds_left, restart_seconds)
         return why or self._vetoes.why_inexact(self._state)
@@ -735,7 +735,7 @@ class Steps:
         step = self._done if self._being_saved is None else self._being_saved
         is_owed = self._owes_checkpoint and not self._saves.exists(step)
         self._owes_checkpoint = False
-        if is_owed or self._assignment.snapshots.saves_first:
+        if is_owed or self._assignment.megatron.saves_first:
             self._save_extra()
 
     def loop_exits(self) -> None:

@@ -83,7 +83,7 @@ class GuestCheck:
         plan = self._assignment.plan
         place = self._assignment.place
         is_first = (place.replica, place.slot) == (plan.full_tp_replicas[0], 0)
-        if self._assignment.snapshots.why_no_guests or not is_first:
+        if self._assignment.megatron.why_no_guests or not is_first:
             return ""
         model = self._state.model
         lacked = f"guests would not get {own_state[0]}" if own_state else ""
@@ -127,7 +127,7 @@ class GuestExchange(GuestCheck):
         self._soundness = soundness
         self._gives_orders = assignment.rank == 0
         # In a new run, rank 0 may have to build the indexes of the data sets that guests read.
-        self._has_indexes = bool(assignment.snapshots.holders)
+        self._has_indexes = bool(assignment.megatron.holders)
         self._shards: Shards
         self._buffers: Buffers
         self._sums: Sums

@@ -20,7 +20,7 @@ class Evidence:
     def __init__(self, assignment: Assignment, guest_results: GuestResults) -> None:
         self._assignment = assignment
         self._guest_results = guest_results
-        self._measures_until = assignment.snapshots.watch_until
+        self._measures_until = assignment.megatron.watch_until
         """Until then, local gradient norms are computed, so that an error names its replica."""
         self._local = LocalResults(self._is_measured)
         hooks.attach(self._local)

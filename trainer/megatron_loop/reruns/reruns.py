@@ -74,7 +74,7 @@ class Reruns:
         self._watch = watch
         self._steps = steps
         plan = assignment.plan
-        self._has_snapshot = assignment.snapshots.restore is not None
+        self._has_snapshot = assignment.megatron.restore is not None
         is_recovery = self._has_snapshot or plan.checkpoint is not None
         repeated = plan.pending_rerun.step if plan.pending_rerun else None
         self._culprits = Culprits(assignment, watch, steps.votes)

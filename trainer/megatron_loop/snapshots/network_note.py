@@ -21,7 +21,7 @@ class NetworkNote:
 
     def __init__(self, assignment: Assignment) -> None:
         self._assignment = assignment
-        plan = assignment.snapshots
+        plan = assignment.megatron
         self._is_due = assignment.rank == 0 and bool(plan.buddies) and not plan.holders
         self._ends: list[float] = []
 
@@ -36,7 +36,7 @@ class NetworkNote:
             self._is_due = False
             # If the agent is gone, the next snapshot detects that.
             with suppress(OSError):
-                rate = copy_rate_of(self._assignment.snapshots.servers[node], spec.token)
+                rate = copy_rate_of(self._assignment.megatron.servers[node], spec.token)
                 if rate.seconds:
                     shortest = min(end - start for start, end in pairwise(self._ends))
                     print(note(node, rate, shortest, every))

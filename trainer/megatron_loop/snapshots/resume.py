@@ -54,7 +54,7 @@ class Resume:
         self._assignment = assignment
         self._votes = votes
         self._own = own
-        self._is_update = assignment.snapshots.trial is not None
+        self._is_update = assignment.megatron.trial is not None
         self._reader: SnapshotReader | None = None
         self._state: TrainingState
         self._loaded_into: object = None
@@ -117,7 +117,7 @@ class Resume:
     @cached_property
     def _restore(self) -> Restore:
         assignment = self._assignment
-        self._reader = SnapshotReader(assignment.snapshots, assignment.node, assignment.spec.token)
+        self._reader = SnapshotReader(assignment.megatron, assignment.node, assignment.spec.token)
         self._interruption.then(self._reader.abort)
         return Restore(self._reader, assignment.rank, assignment.world_size)
 

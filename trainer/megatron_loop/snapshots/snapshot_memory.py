@@ -79,7 +79,7 @@ class SnapshotMemory:
         slots = Slots(SLOTS, SLOTS)
         self.problem = ""
         if self._checks and self._room() < SLOTS * self._slot_bytes:
-            held, idle = allocated(self._assignment.snapshots.servers[self._node])
+            held, idle = allocated(self._assignment.megatron.servers[self._node])
             slots = host_memory.slots_for(self._slot_bytes, self._room() + idle, held)
             self._explain(slots.later, held + idle)
         return Slots(*self._fewest(slots))
@@ -88,7 +88,7 @@ class SnapshotMemory:
         """Free the older snapshots on all nodes, because a rollback would need every shard."""
         assignment = self._assignment
         if self._checks:
-            server = assignment.snapshots.servers[self._node]
+            server = assignment.megatron.servers[self._node]
             drop_older(server, assignment.spec.token, assignment.plan.generation)
         # Simulated nodes share their memory, so none may measure it yet.
         self._votes.cast("older snapshots dropped").result()
@@ -101,7 +101,7 @@ class SnapshotMemory:
         slots = wanted
         deadline = time.monotonic() + FREEING_SECONDS
         while self._checks:
-            held, idle = allocated(self._assignment.snapshots.servers[self._node])
+            held, idle = allocated(self._assignment.megatron.servers[self._node])
             room = self._room() + idle + self._slot_bytes
             slots = min(wanted, host_memory.slots_for(self._slot_bytes, room).later)
             if slots == wanted:
@@ -118,7 +118,7 @@ class SnapshotMemory:
         # Ranks may be allocating already. In this order, no buffer is missed by both numbers.
         if not self._checks or (room := self._room()) >= agreed * self._slot_bytes:
             return agreed
-        in_buffers = sum(allocated(self._assignment.snapshots.servers[self._node]))
+        in_buffers = sum(allocated(self._assignment.megatron.servers[self._node]))
         slots = min(agreed, host_memory.slots_for(self._slot_bytes, room + in_buffers).later)
         if slots < agreed:
             self._explain(slots, in_buffers)
@@ -148,11 +148,11 @@ class SnapshotMemory:
         if not self._checks:
             return
         # A job on one machine may simulate several nodes, which then share its memory.
-        hosts = {node: it.rpartition(":")[0] for node, it in assignment.snapshots.servers.items()}
+        hosts = {node: it.rpartition(":")[0] for node, it in assignment.megatron.servers.items()}
         here = {node for node, host in hosts.items() if host == hosts[self._node]}
         for place, member in assignment.plan.whole_placement:
             node = member.device.node
-            if copies := len(here & {node, assignment.snapshots.buddies.get(node)}):
+            if copies := len(here & {node, assignment.megatron.buddies.get(node)}):
                 size = largest[self._part_of(place)]
                 self._slot_bytes += size * copies
                 if node in here:

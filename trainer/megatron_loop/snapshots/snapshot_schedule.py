@@ -78,11 +78,11 @@ class SnapshotSchedule:
         self._snapshots: Snapshots | None = None
         self.newest = assignment.plan.resume_step - 1
         """The newest step that was loaded, or of which a snapshot was taken."""
-        trial_steps = TRIAL_STEPS if assignment.snapshots.trial else 0
+        trial_steps = TRIAL_STEPS if assignment.megatron.trial else 0
         self._first_to_commit = self.newest + trial_steps
         """The first step with a snapshot. An update on trial keeps the old snapshot until then."""
         limit = assignment.config.megatron.max_snapshot_overhead
-        self._pace = Pace(limit, between_failures=assignment.snapshots.between_failures)
+        self._pace = Pace(limit, between_failures=assignment.megatron.between_failures)
         self._requests: deque[SnapshotRequested] = deque()
         self.cost = SnapshotCost()
         self._note = NetworkNote(assignment)
@@ -146,7 +146,7 @@ class SnapshotSchedule:
     def wants_checkpoint(self, newest_saved: int) -> bool:
         """Return whether to save now, because no new snapshot will replace the loaded one."""
         since = self._lacks_memory_since
-        restore = self._assignment.snapshots.restore
+        restore = self._assignment.megatron.restore
         return restore is not None and since is not None and newest_saved <= since
 
     # Host memory.
@@ -165,7 +165,7 @@ class SnapshotSchedule:
 
     def _refuse_update(self, lack: str) -> None:
         """Have the job undo an update that is still on trial, rather than lose its snapshots."""
-        if self._assignment.snapshots.trial and self._commits.committed is None:
+        if self._assignment.megatron.trial and self._commits.committed is None:
             raise HostMemoryShort(f"The snapshots do not fit, because {lack}.")
 
     def _begin_with_one_slot(self) -> None:
@@ -207,10 +207,10 @@ class SnapshotSchedule:
     def start(self, state: OptimizerState, loggers: Loggers, resources: ExitStack) -> Snapshots:
         """Return the rank's snapshots of `state`, which end with `resources`."""
         assignment = self._assignment
-        if not assignment.snapshots.saves_first:
+        if not assignment.megatron.saves_first:
             self._fit_into_memory(state)
         memory = SnapshotWriter(
-            assignment.snapshots,
+            assignment.megatron,
             assignment.node,
             assignment.spec.token,
             assignment.plan.generation,
@@ -225,13 +225,13 @@ class SnapshotSchedule:
         self._replicas = ReplicaCheck(state, self._votes)
         resources.callback(memory.close)
         resources.callback(self._snapshots.close)
-        if assignment.snapshots.restore is not None:
+        if assignment.megatron.restore is not None:
             self._continue_from_loaded(self._snapshots, memory)
         return self._snapshots
 
     def _continue_from_loaded(self, snapshots: Snapshots, memory: SnapshotWriter) -> None:
         """Get buffers ready beside the loaded snapshot, which stays until the first commit."""
-        plan = self._assignment.snapshots
+        plan = self._assignment.megatron
         if plan.restore and plan.fallback and plan.commits_on_load:
             memory.keep_only(plan.restore)
         self._commits.awaits_slot = (
@@ -340,7 +340,7 @@ class SnapshotSchedule:
             self._use_slots(SLOTS)
         elif fitting := _numbers_after(BUFFERS, words):
             self._use_slots(int(min(fitting)))
-            if self._assignment.snapshots.restore is not None:
+            if self._assignment.megatron.restore is not None:
                 self._begin_with_one_slot()
         if costs := _numbers_after(COST, words):
             self._pace.adopt(max(costs), max(_numbers_after(STEP_SECONDS, words)))

@@ -19,7 +19,7 @@ from everstep.elastic.linux.system_calls import adopt_orphans
 from everstep.elastic.run_files.output import STDOUT
 from everstep.trainer.megatron_loop.adapter.preloading import changes_since
 from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +56,14 @@ def main(agent: Connection, gpu: int) -> None:
     from everstep.trainer.megatron_loop.worker.standby import Standby
 
     adopt_orphans()
-    if code := snapshot.current():
+    if code := code_archive.current():
         set_gpu_variables(gpu)
         standby = Standby("", None, code, files=b"", wrapper=(), may_preload=True)
         standbys.append(EarlyStandby(Child(standby.run, [agent]), gpu, dict(os.environ)))
     try:
         changes: fork_server.Changes = agent.recv()
         changes.apply()
-        snapshot.keep_current()
+        code_archive.keep_current()
         sys.exit(fork_server.serve(agent))
     except (EOFError, ConnectionError):
         # An import may have started processes too.

@@ -16,7 +16,7 @@ from everstep.trainer.config.script import Script
 from everstep.trainer.megatron_loop.adapter.imports import when_imported
 from everstep.trainer.megatron_loop.adapter.wrapping import around
 from everstep.trainer.megatron_loop.rank.signals import outlive_managers_signals
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import Exec, on_exec
 
 
@@ -45,7 +45,7 @@ def run_until_exec(
     when_imported("torch", guard_training)
     on_exec(script, lambda made: follow(made) if made else None)
     try:
-        snapshot.run_command(script)
+        code_archive.run_command(script)
     except BaseException:
         traceback.print_exc()
     start_over()

@@ -12,7 +12,7 @@ from everstep.trainer.burn_in.pair_rank import last_report, run_rank, with_exit
 from everstep.trainer.burn_in.pair_spec import PairRank
 from everstep.trainer.megatron_loop.adapter.preloading import set_variables
 from everstep.trainer.megatron_loop.base.children import Child
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 NETWORK_PREFIXES = ("NCCL_", "OFI_NCCL_", "FI_", "UCX_")
 
@@ -51,7 +51,7 @@ class PairTester:
 
 def _run(own: PairRank, worker: Connection) -> None:
     # NCCL needs the settings, such as its adapters, that the script makes before its imports.
-    code = snapshot.current()
+    code = code_archive.current()
     for each in code.imports if code else ():
         changes = each.variables.items()
         set_variables({name: it for name, it in changes if name.startswith(NETWORK_PREFIXES)})

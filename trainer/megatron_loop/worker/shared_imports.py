@@ -15,8 +15,8 @@ from typing import Final
 
 from everstep.trainer.megatron_loop.adapter import preloading
 from everstep.trainer.megatron_loop.adapter.imports import BRIDGE
-from everstep.trainer.script import snapshot
-from everstep.trainer.script.snapshot import Import, Snapshot
+from everstep.trainer.script import code_archive
+from everstep.trainer.script.code_archive import Import, Snapshot
 
 TORCH: Final = (Import("torch._dynamo"), Import("torch.distributed.checkpoint"))
 """The parts of torch that Megatron needs. They take half of its time, and start no CUDA."""
@@ -65,11 +65,11 @@ def are_harmless(
 
 def import_for_job() -> None:
     """Make the imports for the code that the environment names, if it names any."""
-    if snapshot.ARCHIVE in os.environ:
-        snapshot.keep_current()
+    if code_archive.ARCHIVE in os.environ:
+        code_archive.keep_current()
     else:
-        snapshot.release()
-    import_for(snapshot.current())
+        code_archive.release()
+    import_for(code_archive.current())
     if _setbacks:
         # An early server has lost its code, and forks its first workers before it gets that back.
         make(TORCH)
@@ -78,7 +78,7 @@ def import_for_job() -> None:
 def import_for(code: Snapshot | None) -> None:
     """Make a job's shared imports, from its snapshot, since Megatron may be the user's checkout."""
     if code is not None:
-        snapshot.switch_to(code)
+        code_archive.switch_to(code)
     if imports := shared_by(code):
         make(imports)
     else:

@@ -39,7 +39,7 @@ from everstep.trainer.megatron_loop.base.children import receive, run_and_exit
 from everstep.trainer.megatron_loop.rank.rank import Rank
 from everstep.trainer.megatron_loop.worker.launch_script import run_until_exec
 from everstep.trainer.process.errors import recording_errors
-from everstep.trainer.script import code_changes, snapshot
+from everstep.trainer.script import code_archive, code_changes
 from everstep.trainer.script.execs import Exec
 
 
@@ -50,7 +50,7 @@ class Standby:
     job: str
     spec: WorkerSpec | None
     """None in a process that starts before its job is known (`worker.early`)."""
-    first_code: snapshot.Snapshot
+    first_code: code_archive.Snapshot
     """The copy of the user's code that the job started with."""
     files: bytes
     """The later changes to that code."""
@@ -104,7 +104,7 @@ class Standby:
             replace(self, may_preload=False, start=start)._restart_interpreter(worker)
         gpu, order = start
         debug_log.join(order.spec.debug_log, f"{order.spec.member} rank")
-        files = (order if isinstance(order, WarmUp) else order.snapshots).changed_files
+        files = (order if isinstance(order, WarmUp) else order.megatron).changed_files
         if files != self.files:
             replace(self, files=files, start=start).run(worker)
         own_gpu.install(index=gpu.index)
@@ -118,17 +118,17 @@ class Standby:
         rank.wait_to_be_killed()
 
     @property
-    def code(self) -> snapshot.Snapshot:
+    def code(self) -> code_archive.Snapshot:
         """The user's code with its changes."""
         return code_changes.with_changes(self.first_code, self.files)
 
     @property
-    def _imports(self) -> tuple[snapshot.Import, ...]:
+    def _imports(self) -> tuple[code_archive.Import, ...]:
         return self.code.imports if self.may_preload and not self.wrapper else ()
 
     def _use_code(self, worker: Connection) -> None:
         """Switch to the job's present code, in a new interpreter if this one is unfit."""
-        before = snapshot.current()
+        before = code_archive.current()
         code = self.code
         assert before is not None
         if before is not code:
@@ -136,7 +136,7 @@ class Standby:
             are_alike = before.imports == code.imports or all(map(preloading.is_plain, imports))
             if not are_alike or _imported_files() & code_changes.changed_paths(before, code):
                 self._restart_interpreter(worker)
-            snapshot.switch_to(code)
+            code_archive.switch_to(code)
         if preloading.has_foreign_imports(self._imports):
             self._restart_interpreter(worker)
 
@@ -158,7 +158,7 @@ class Standby:
         gpu, assignment = start = receive(worker)
         if not (rank := Rank(worker, gpu, ())).set_variables(assignment):
             rank.wait_to_be_killed()
-        files = assignment.snapshots.changed_files
+        files = assignment.megatron.changed_files
         replace(self, files=files, start=start)._restart_interpreter(worker)
 
     def _follow_exec(self, worker: Connection, gpu: Gpu, assignment: Assignment) -> NoReturn:
@@ -214,7 +214,7 @@ def resume(kept: int, worker: int) -> NoReturn:
         )
     with Connection(kept) as file:
         standby: Standby = file.recv()
-    snapshot.switch_to(standby.code)
+    code_archive.switch_to(standby.code)
     # As in a forked rank, an error must not wait for the script's threads and exit handlers.
     run_and_exit(lambda: standby.run(Connection(worker), is_forked=False))
 
@@ -242,4 +242,4 @@ def _copies_of(descriptor: int) -> set[str]:
 def _imported_files() -> set[str]:
     # Asking a lazy module for an attribute may import it.
     paths = (getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()])
-    return {snapshot.absolute(path) for path in paths if isinstance(path, str)}
+    return {code_archive.absolute(path) for path in paths if isinstance(path, str)}

@@ -98,7 +98,7 @@ from everstep.trainer.megatron_loop.worker.standby import Standby
 from everstep.trainer.megatron_loop.worker.update_checker import UpdateChecker
 from everstep.trainer.process.accelerators import accelerator_of
 from everstep.trainer.process.errors import recording_errors
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 STANDBY_DELAY_SECONDS: Final = 3.0
 """The time for which a failed worker's successor imports nothing, unless a plan needs it. If a
@@ -367,8 +367,8 @@ class Supervisor:
         return debug_log.decide(self._restarts.handle, event, now)
 
     def _start_rank(self, start: restarts.StartRank) -> None:
-        assert start.plan.snapshots is not None
-        config = updated(self._config, start.plan.snapshots.command)
+        assert start.plan.megatron is not None
+        config = updated(self._config, start.plan.megatron.command)
         self._assignment = Assignment(self._spec, config, start.plan, start.place)
         self._pause = None
         self._assign()
@@ -420,9 +420,9 @@ class Supervisor:
     def _next_standby(self) -> Standby:
         config = self._config
         plan = self._plans.newest()
-        code = snapshot.current()
+        code = code_archive.current()
         assert code is not None, "Every script has a snapshot."
-        files = plan.snapshots.changed_files if plan and plan.snapshots else b""
+        files = plan.megatron.changed_files if plan and plan.megatron else b""
         wrapper = config.script.wrapper
         return Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
 

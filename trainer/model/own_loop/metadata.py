@@ -24,7 +24,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.versions import check_own_loop_versions, installed_version
 from everstep.trainer.model.in_subprocess import run_in_subprocess
 from everstep.trainer.model.own_loop.request import Request, request_of
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 INSPECTION = "everstep.trainer.inspection.model"
 USUAL_BLOCKS = 4
@@ -112,7 +112,7 @@ def file_digest(path: str | Path) -> str:
 
     Raises OSError.
     """
-    return xxh3_64_hexdigest(snapshot.source(path))
+    return xxh3_64_hexdigest(code_archive.source(path))
 
 
 def _encoded(request: Request) -> bytes:

@@ -7,10 +7,10 @@ import numpy.random
 
 import everstep.trainer.own_loop.step.worker_life
 from everstep.trainer.model.megatron_import import import_megatron, may_precede_fork
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 # Megatron may be the user's checkout, and a fork server may be replaced long after the job's start.
-snapshot.install()
+code_archive.install()
 if may_precede_fork(import_megatron):
     import_megatron()
 else:

@@ -18,7 +18,7 @@ from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked
 from everstep.health.formatting import duration
 from everstep.trainer.config.payload import Payload
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 CHECK: Final = "everstep.trainer.inspection.own_loop.stage_update"
 
@@ -50,7 +50,7 @@ def checked(payload: Payload, order: CheckUpdate) -> UpdateChecked:
             [sys.executable, "-c", command],
             input=msgspec.json.encode((payload.model_dump_json(), order)),
             capture_output=True,
-            env=os.environ | cpu_only | snapshot.environment(),
+            env=os.environ | cpu_only | code_archive.environment(),
             timeout=seconds,
         )
         if not ended.returncode:

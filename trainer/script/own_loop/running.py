@@ -20,7 +20,7 @@ from everstep.ntp.layout.model_metadata import ModelRefused
 from everstep.ntp.uneven.model.megatron_cpu import prepare
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import installed_version
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from everstep.trainer.script.own_loop import bridge, megatron_lm
 from everstep.trainer.script.own_loop.whole_model import alone
 from everstep.trainer.script.recipe import RUNNING, Called, Recipe
@@ -49,7 +49,7 @@ def recipe_of(script: Script) -> tuple[Recipe, list[str]]:
             patch("torch.distributed.get_world_size", lambda *_: int(os.environ["WORLD_SIZE"])),
             patch("argparse.ArgumentParser.error", lambda _, message: sys.exit(message)),
         ):
-            snapshot.run_command(script)
+            code_archive.run_command(script)
         problem = "ended without calling pretrain or everstep.train. Add one of these calls."
     except Called as called:
         if (again := _second_call(called)) is None:
@@ -93,7 +93,7 @@ def _second_call(called: Called) -> str | None:
     """
     for frame in users_frames(called):
         with suppress(OSError, SyntaxError):
-            if line := _repeated(ast.parse(snapshot.source(frame.filename)), frame.lineno or 0):
+            if line := _repeated(ast.parse(code_archive.source(frame.filename)), frame.lineno or 0):
                 return f"line {line} of {frame.filename}"
     return None
 

@@ -151,13 +151,13 @@ class Evidence:
         """Return whether the ranks' progress shows that loading a snapshot has led to `error`."""
         job = self._job
         plan = job.plan
-        if plan is None or plan.snapshots is None or plan.snapshots.restore is None:
+        if plan is None or plan.megatron is None or plan.megatron.restore is None:
             return False
         if job.has_trained or error.kind not in _OF_LOADS or error.member in plan.guest_members:
             return False
         if error.bug_in not in (None, Subject.SNAPSHOTS):
             return False
-        if error.is_bug and Subject.SNAPSHOTS in plan.snapshots.without:
+        if error.is_bug and Subject.SNAPSHOTS in plan.megatron.banned_features:
             # These ranks take no snapshots, so it is in what they restore before the first step.
             return True
         building = job.adoption.awaited_in(RecoveryPhase.REBUILD)

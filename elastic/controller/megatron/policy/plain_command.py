@@ -14,12 +14,12 @@ def why_hooks_are_needed(job: Job, committed: int, world_size: int) -> str:
     """Return why the command, on its `world_size` ranks, would not continue after `committed`."""
     rules = rules_of(job.shape)
     plan = job.plan
-    assert plan is not None and plan.snapshots is not None
-    if plan.snapshots.command is not None:
+    assert plan is not None and plan.megatron is not None
+    if plan.megatron.command is not None:
         return "the command lacks the run's update"
     if any(part.stop > committed + 1 for part in plan.left_out):
         return "it has iterations left to skip"
-    if plan.snapshots.abandoned and job.ran != plan.generation:
+    if plan.megatron.abandoned and job.ran != plan.generation:
         return "--save may still have checkpoints that the run has abandoned"
     has_resumed = rules.saved is not None or rules.snapshot_on_disk is not None
     if committed < rules.first_step and not has_resumed:

@@ -229,7 +229,7 @@ class FailurePolicy:
     def _attempt(self, error: Error, committed: int) -> Attempt:
         job = self._job
         plan = self._job.plan
-        assert plan is not None and plan.snapshots is not None
+        assert plan is not None and plan.megatron is not None
         is_new_size = job.scaling.size_before(job.shape) is not None and job.ending is None
         size = plan.full_replicas or job.shape.replicas
         return Attempt(
@@ -241,10 +241,10 @@ class FailurePolicy:
             gpus=len(plan.placement),
             missing_gpus=max(0, size * job.shape.tensor * job.shape.stages - len(plan.placement)),
             had_guests=bool(plan.guests),
-            microbatch_group=max(plan.snapshots.microbatch_group, plan.snapshots.catch_up_group),
+            microbatch_group=max(plan.megatron.microbatch_group, plan.megatron.catch_up_group),
             tried_update=job.updates.is_on_trial(plan.generation),
             tried_size=is_new_size and not job.has_trained,
-            only_saved=plan.snapshots.saves_first,
+            only_saved=plan.megatron.saves_first,
             trained=job.commits.trained,
             first_step=plan.resume_step,
         )
@@ -252,8 +252,8 @@ class FailurePolicy:
     def _circumstances(self, now: float) -> Circumstances:
         job = self._job
         rules = rules_of(self._job.shape)
-        assert job.plan is not None and job.plan.snapshots is not None
-        restore = job.plan.snapshots.restore
+        assert job.plan is not None and job.plan.megatron is not None
+        restore = job.plan.megatron.restore
         verdict = self._verdict
         is_new_run = rules.is_new_run and not rules.only_restarts
         return Circumstances(
@@ -419,13 +419,13 @@ class FailurePolicy:
 
     def hand_to(self, plan: Plan) -> Plan:
         """Tell the ranks of `plan` which features they must not use, and which copies to read."""
-        assert plan.snapshots is not None
+        assert plan.megatron is not None
         error = self.evidence.first
-        before = self._job.plan.snapshots if self._job.plan else None
+        before = self._job.plan.megatron if self._job.plan else None
         switches = bool(error and error.is_in_load and before and not before.reads_other_copies)
-        without = self.banned_features()
-        snapshots = replace(plan.snapshots, without=without, reads_other_copies=switches)
-        return replace(plan, snapshots=snapshots)
+        banned = self.banned_features()
+        megatron_plan = replace(plan.megatron, banned_features=banned, reads_other_copies=switches)
+        return replace(plan, megatron=megatron_plan)
 
     def ban(self, ban: Ban) -> None:
         """Put a ban into force, in place of those that it covers."""
@@ -474,7 +474,7 @@ class FailurePolicy:
     def release(self, now: float) -> None:
         """End the bans whose time is up. Call this only once the job has trained under them."""
         plan = self._job.plan
-        if plan is not None and plan.snapshots is not None and plan.snapshots.trial is not None:
+        if plan is not None and plan.megatron is not None and plan.megatron.trial is not None:
             # The update may be the very remedy, such as smaller microbatches.
             self._forgive(set(Subject) - {Subject.GPUS, Subject.IN_PLACE}, range(plan.generation))
         timed = [ban for ban in self.record.bans if ban.generation and ban.until is not None]
@@ -515,11 +515,11 @@ class FailurePolicy:
 
 def _errors_without_outage(plan: Plan, verdict: Verdict) -> tuple[ErrorKind, ...]:
     """Return the `OUTAGES` that cannot be outages, if they come while `plan` loads its snapshot."""
-    assert plan.snapshots is not None
-    if not plan.snapshots.holders:
+    assert plan.megatron is not None
+    if not plan.megatron.holders:
         # No test covers the storage.
         return ()
-    if len(plan.snapshots.servers) == 1:
+    if len(plan.megatron.servers) == 1:
         return OUTAGES
     # Nor does one cover the connections to the agents, but these time out rather than hang.
     return (ErrorKind.HANG,) if network.nodes_of(plan).issubset(verdict.passed) else ()

@@ -19,14 +19,14 @@ from everstep.elastic.protocol.pair_tests import NodePair, RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.snapshots import SnapshotId, SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan, SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.elastic.worker.own_loop.machine import WorkerMachine
 from everstep.elastic.worker.restarts import KillRank, RankEnded, Restarts
 from everstep.health.events import FaultKind
 
 HEALTH = HealthConfig()
-PLAN = replace(start(job_shape(), per_node=2).plan, snapshots=SnapshotPlan(servers={}, buddies={}))
+PLAN = replace(start(job_shape(), per_node=2).plan, megatron=MegatronPlan(servers={}, buddies={}))
 FIRST, SECOND = WORKERS = tuple(assignment.member for assignment in PLAN.placement[:2])
 ORDERS = m.Order | m.AgentMessage
 

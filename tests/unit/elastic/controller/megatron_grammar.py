@@ -179,7 +179,7 @@ def _restart(stage: MegatronStage) -> None:
 
 
 def _commit(stage: MegatronStage, step: int, ended_at: int | None = None) -> None:
-    is_training = stage.controller.phase is Phase.RUNNING and not stage.plan.snapshots.saves_first
+    is_training = stage.controller.phase is Phase.RUNNING and not stage.plan.megatron.saves_first
     _require(is_training, "the ranks are not training")
     stage.commit(step, ended_at)
     stage.handle(Tick())
@@ -255,7 +255,7 @@ def _train_after(stage: MegatronStage, step: int, first: int, norm: float) -> No
 
 
 def _repeat_step(stage: MegatronStage, step: int, norm: float) -> None:
-    check = stage.plan.snapshots.check
+    check = stage.plan.megatron.check
     _require(check and check.known and check.known.step == step, "the plan has no such check")
     stage.check(_result(step, norm))
 
@@ -498,22 +498,22 @@ ROUTINE_REASONS = re.compile(r"; training runs from [^;]+|; \d+ microbatches per
 
 def _plan_text(plan: Plan) -> str:
     """The GPUs of each replica as node/index, the processes, and the state that they load."""
-    snapshots = plan.snapshots
+    megatron_plan = plan.megatron
     replicas = (
         " ".join(f"{it.device.node}/{it.device.index}" for _, it in row)
         for row in plan.rows.values()
     )
     parts = [f"[{' | '.join(replicas)}]", "in place" if plan.is_in_place else "in new processes"]
-    if snapshots.restore:
-        parts.append(f"from snapshot {snapshots.restore.step}")
+    if megatron_plan.restore:
+        parts.append(f"from snapshot {megatron_plan.restore.step}")
     if plan.checkpoint:
         parts.append(f"from checkpoint {plan.checkpoint.step}")
-    if snapshots.saves_first:
+    if megatron_plan.saves_first:
         parts.append("only to save")
     elif plan.pending_rerun:
         parts.append(f"to rerun step {plan.pending_rerun.step}")
-    if snapshots.command:
-        parts.append(f"with update {snapshots.command.id}")
+    if megatron_plan.command:
+        parts.append(f"with update {megatron_plan.command.id}")
     return f"plan {plan.generation} {' '.join(parts)}"
 
 

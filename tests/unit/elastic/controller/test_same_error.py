@@ -72,7 +72,7 @@ def crash(stage, errors, fault=None):
 
 
 def saves_and_halts(stage):
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     step = stage.plan.resume_step - 1
     stage.finalize(step)
     stage.script_ends(step, is_early=True)
@@ -100,7 +100,7 @@ def test_a_software_error_halts_the_second_time_if_the_job_needs_the_gpu(start, 
 def test_an_error_that_follows_its_rank_to_a_spare_halts(start, error):
     stage = start(spares=1)
     for device in GPU, GPU, SPARE:
-        assert stage.ranks[2].device == device and not stage.plan.snapshots.saves_first
+        assert stage.ranks[2].device == device and not stage.plan.megatron.saves_first
         crash(stage, {2: error})
     assert "first on node1/0#1" in saves_and_halts(stage)
 
@@ -146,7 +146,7 @@ def test_crashes_on_one_node_are_tried_without_that_node(start):
     for rank in 2, 3:
         crash(stage, {rank: SIGSEGV})
     assert {rank.device.node for rank in stage.ranks} == {0, 2}
-    assert not stage.plan.snapshots.saves_first
+    assert not stage.plan.megatron.saves_first
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_unrelated_errors_in_one_step_are_recovered_from(start, attempts):
     stage = start()
     for errors in attempts:
         crash(stage, errors)
-    assert len(stage.ranks) == 6 and not stage.plan.snapshots.saves_first
+    assert len(stage.ranks) == 6 and not stage.plan.megatron.saves_first
 
 
 @pytest.mark.parametrize(("error", "ranks"), [(MEMORY, 6), (SIGSEGV, 4)])
@@ -182,7 +182,7 @@ def test_errors_in_different_steps_quarantine_unless_they_are_of_software(start,
     for step in 20, 40, 60:
         stage.commit(step)
         crash(stage, {2: error})
-    assert len(stage.ranks) == ranks and not stage.plan.snapshots.saves_first
+    assert len(stage.ranks) == ranks and not stage.plan.megatron.saves_first
 
 
 @pytest.mark.parametrize("steps_between", [0, 20])
@@ -236,7 +236,7 @@ def recover_from(stage, trouble):
 )
 def test_a_collective_that_keeps_failing_halts_only_after_the_timeout_of_saves(trouble, error):
     stage = training()
-    while not stage.plan.snapshots.saves_first:
+    while not stage.plan.megatron.saves_first:
         began_at = stage.now
         recover_from(stage, trouble)
         stage.run()
@@ -248,7 +248,7 @@ def test_the_job_keeps_trying_while_its_ranks_cannot_connect():
     stage = training()
     for _ in range(3):
         recover_from(stage, lose_connection)
-    assert not stage.plan.snapshots.saves_first
+    assert not stage.plan.megatron.saves_first
 
 
 # everstep's loop.

@@ -16,12 +16,12 @@ from everstep.elastic.checkpoint.served_files import Answer
 from everstep.elastic.protocol.messages import AgentMessage, StoreMessage, WorkerMessage
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryKind
-from everstep.elastic.protocol.snapshots import SnapshotPlan
+from everstep.elastic.protocol.snapshots import MegatronPlan
 from everstep.elastic.snapshots import channel
 from everstep.ntp.layout.model_metadata import ModelMetadata
 from everstep.trainer.data.record import SetRecord
 from everstep.trainer.model.own_loop.stage_record import StageRecord
-from everstep.trainer.script.snapshot import Snapshot
+from everstep.trainer.script.code_archive import Snapshot
 
 PINNED = Path(__file__).with_name("encodings.txt")
 RECORDS = {
@@ -79,5 +79,5 @@ def test_messages_and_stored_records_keep_their_encodings():
 
 
 def test_a_check_without_a_dispute_keeps_its_released_digest():
-    plan = SnapshotPlan(servers={}, buddies={}, check=Check(RecoveryKind.SAME_LAYOUT))
+    plan = MegatronPlan(servers={}, buddies={}, check=Check(RecoveryKind.SAME_LAYOUT))
     assert b'["same_layout",null,false,null,false]' in json.encode(plan.digested)

@@ -23,7 +23,7 @@ from everstep.trainer.launch.megatron.flags import Flags, job_settings
 from everstep.trainer.launch.prepare import prepare
 from everstep.trainer.launch.process_role import Existing, Role
 from everstep.trainer.megatron_loop.checkpoints.loading import move_skipped
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
 
 WHOLE = Path(__file__).parents[3] / "released/1b928f8/megatron_loop/saved/iter_0000004"
@@ -55,7 +55,7 @@ class Job:
         return load(self.folder / "job.yaml", overrides, allocation)
 
     def prepare(self, *overrides, role=None, **load_flags):
-        snapshot.release()
+        code_archive.release()
         paths = {name: str(each) for name, each in load_flags.items() if isinstance(each, Path)}
         self.settings["megatron"]["load"] = load_flags | paths
         config = self.config(*overrides)
@@ -83,7 +83,7 @@ class Job:
         """Like `controlled`, and rank 0 does its work in --save. --load is --save by default."""
         stage = self.controlled(**{"folder": self.save} | load_flags)
         plan, config = stage.plan, self.started_with
-        rank = SimpleNamespace(rank=0, plan=plan, snapshots=plan.snapshots, config=config)
+        rank = SimpleNamespace(rank=0, plan=plan, megatron=plan.megatron, config=config)
         rank.logs = self.run_dir / "logs"
         move_skipped(rank, plan.resume_step)
         self.saves(stage, *iterations)
@@ -139,7 +139,7 @@ def job(tmp_path, monkeypatch):
     monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     yield made
-    snapshot.release()
+    code_archive.release()
 
 
 def command(job, line):

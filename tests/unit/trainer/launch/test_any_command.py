@@ -14,7 +14,7 @@ from everstep.trainer.launch.megatron.source_search import may_use_megatron
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
-from everstep.trainer.script import snapshot, user_files
+from everstep.trainer.script import code_archive, user_files
 
 PROGRAM = Form(is_program=True)
 
@@ -26,7 +26,7 @@ def _in_a_project(tmp_path, monkeypatch):
     for name in "team/__init__.py", "team/__main__.py", "team/tools/train.py", "train.py":
         Path(name).write_text("open('ran', 'w')")
     yield
-    snapshot.release()
+    code_archive.release()
     assert not Path("ran").exists()
 
 

@@ -13,7 +13,7 @@ from everstep.trainer.launch.megatron.flags import Flags, without_hooks
 from everstep.trainer.launch.megatron.hidden_runs import leave_pointer
 from everstep.trainer.launch.prepare import all_settings
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
 from tests.unit.trainer.launch.read_facts import config_of, saves
 
@@ -28,7 +28,7 @@ ENDED = structs.replace(
 def machine(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(hints, "count_accelerators", lambda: 8)
-    snapshot.release()
+    code_archive.release()
 
 
 def hint(*arguments, reads=OUTAGE, run_dir=None):

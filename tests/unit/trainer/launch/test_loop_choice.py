@@ -17,7 +17,7 @@ from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.launch.script_job_file import job_file
 from everstep.trainer.launch.written_job import Use, load_for
 from everstep.trainer.model.in_subprocess import Inconclusive, refusal_for
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
 
 RELEASED_RUN = Path(__file__).parents[3] / "released/3005860/megatron/runs/focal"
@@ -59,7 +59,7 @@ class Machine:
         return Launch(self.script, (), 8, overrides=overrides, **options)
 
     def loop(self, *overrides, **options):
-        snapshot.release()
+        code_archive.release()
         return self.launch(*overrides, **options).job().config.script.loop
 
     def written(self, *overrides, **options):
@@ -82,7 +82,7 @@ def machine(tmp_path, monkeypatch):
         monkeypatch.setattr(module, "read_script", machine.read_script)
         monkeypatch.setattr(module, "try_own_loop", machine.read_script)
     yield machine
-    snapshot.release()
+    code_archive.release()
 
 
 def test_the_default_is_megatrons_loop_on_gpus_and_in_a_dry_run(machine):
@@ -217,9 +217,9 @@ def test_a_failed_read_takes_its_hint_from_the_job_file_or_the_run(machine):
     config = machine.launch().job().config
     machine.has_run(machine.save / "run", config.model_dump(mode="json"))
     machine.refusals["megatron"] = Inconclusive("the pool's files are missing")
-    snapshot.release()
+    code_archive.release()
     assert machine.launch(run_dir=machine.save / "run").job().config == config
-    assert snapshot.current().start.is_guessed
+    assert code_archive.current().start.is_guessed
     assert load_for(Use(trains=True), path, []).parallel == config.parallel
 
 
@@ -236,7 +236,7 @@ def test_a_failed_read_of_a_bridge_recipe_finds_the_run_by_its_override(machine)
     config = launch.job().config
     machine.has_run(machine.save / "run", config.model_dump(mode="json"))
     machine.refusals["megatron"] = Inconclusive("the pool's files are missing")
-    snapshot.release()
+    code_archive.release()
     assert launch.job().config == config
 
 

@@ -81,7 +81,7 @@ def lose_memory(stage):
 def refuse(stage):
     """The ranks cannot load what the plan names."""
     plan = stage.plan
-    what = plan.checkpoint or CheckpointId(*reversed(plan.snapshots.restore))
+    what = plan.checkpoint or CheckpointId(*reversed(plan.megatron.restore))
     tier = Tier.SHARED if plan.checkpoint else Tier.LOCAL
     stage.report(0, CheckpointRefused(plan.generation, stage.ranks[0], what, "cut short", tier))
     stage.answer()

@@ -19,7 +19,7 @@ from everstep.trainer.launch.megatron.flags import read_flags
 from everstep.trainer.launch.script_command import Launch
 from everstep.trainer.model import in_subprocess
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import snapshot, user_files
+from everstep.trainer.script import code_archive, user_files
 from everstep.trainer.script.execs import parse_exec
 from tests.measuring import in_a_new_process
 
@@ -38,7 +38,7 @@ def _in_a_project(tmp_path, monkeypatch):
     Path("old/deep/data").write_text("tokens")
     Path("link").symlink_to("old/deep/data")
     yield
-    snapshot.release()
+    code_archive.release()
 
 
 def files():
@@ -138,7 +138,7 @@ def test_a_library_gets_the_current_gpu_and_a_commands_own_package_sees_cuda(mon
     )
     source = "sys.path.append('site-packages')\nfrom team import main\n"
     source += "if __name__ == '__main__':\n    sys.exit(main())\n"
-    snapshot.hold(user_files.of_script(script(source).path))
+    code_archive.hold(user_files.of_script(script(source).path))
     assert "own training loop" in finding(source)
 
 

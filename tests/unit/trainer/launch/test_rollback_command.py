@@ -133,7 +133,7 @@ def test_the_next_start_or_the_leader_finishes_what_rank_0_did_not(run):
     run.stage.handle(RollbackRequested("a", 10, (Range(11, 12),)))
     run.stage.wait()
     run.stage.answer()
-    assert run.controlled(runs=False).plan.snapshots.abandoned == 31
+    assert run.controlled(runs=False).plan.megatron.abandoned == 31
     asyncio.run(SaveLocation(str(run.save)).finish(Journaled(read_journal(run.run_dir))))
     run.run_dir = run.folder / "new"
     assert next_start(run) == (10, (Range(11, 12),))
@@ -224,7 +224,7 @@ def test_the_ranks_find_the_release_weights_after_an_interrupted_rollback(run, h
     config, _, found = run.prepare(folder=run.save)
     assert bool(found.source) == has_release
     plan = run.controlled(folder=run.save).plan
-    rank = Mock(rank=0, plan=plan, snapshots=plan.snapshots, config=config)
+    rank = Mock(rank=0, plan=plan, megatron=plan.megatron, config=config)
     with patch.object(loading.hooks, "attach"):
         loading.prepare_load(rank, Mock(), Mock())
     assert latest_iteration(run.save) == (0 if has_release else 30)

@@ -26,7 +26,7 @@ from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.cli.main import app
 from everstep.trainer.launch.job_code import final_code
 from everstep.trainer.operations.running_job import RunningJob
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
 from tests.unit.trainer.operations.released_config import RELEASED_CONFIG
 
@@ -38,7 +38,7 @@ def umask_of_a_team():
     before = os.umask(0o002)
     yield
     os.umask(before)
-    snapshot.release()
+    code_archive.release()
 
 
 def mode(path):
@@ -77,10 +77,10 @@ def test_copy_of_the_code_is_no_more_readable_than_its_source(of_folder, of_modu
         (home / "site/keys.py").touch(of_module)
         (home / "keys.py").symlink_to("site/keys.py")
         (home / "train.py").write_text("import keys")
-        snapshot.hold(snapshot.Snapshot(str(home / "train.py"), name))
+        code_archive.hold(code_archive.Snapshot(str(home / "train.py"), name))
         final_code([str(home / "train.py")], []).save(home / "run")
         assert mode(home / "run" / CODE_FILE) == of_copy
-        assert snapshot.read_archive(home / "run" / CODE_FILE) == snapshot.current()
+        assert code_archive.read_archive(home / "run" / CODE_FILE) == code_archive.current()
 
 
 def test_code_of_one_group_is_not_shown_to_another(tmp_path):

@@ -14,15 +14,15 @@ from everstep.trainer.launch.megatron import flags
 from everstep.trainer.launch.megatron.loop import MegatronLoop
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.model.in_subprocess import Inconclusive
-from everstep.trainer.script import code_changes, snapshot
+from everstep.trainer.script import code_archive, code_changes
 
 HARMLESS = {"NCCL_DEBUG": "WARN", "CUDA_DEVICE_MAX_CONNECTIONS": "1", "REMOVED": None}
 OTHERS = {"DB": "hush", "NCCL_PLUGIN_TOKEN": "hush", "TORCH_CACHE": "redis://me:hush@cache.invalid"}
 
 
 def code_with(variables):
-    imports = (snapshot.Import("megatron.training", variables=variables),)
-    return snapshot.Snapshot("/a.py", "/", {"/a.py": b""}, is_complete=True, imports=imports)
+    imports = (code_archive.Import("megatron.training", variables=variables),)
+    return code_archive.Snapshot("/a.py", "/", {"/a.py": b""}, is_complete=True, imports=imports)
 
 
 CODE = code_with(HARMLESS | OTHERS)
@@ -31,23 +31,23 @@ CODE = code_with(HARMLESS | OTHERS)
 @pytest.fixture(autouse=True)
 def released():
     yield
-    snapshot.release()
+    code_archive.release()
 
 
 def join(stored, read, monkeypatch):
     """Return the code that the workers of a joining node get."""
     monkeypatch.setattr(flags, "read_flags", read)
-    snapshot.hold(stored)
+    code_archive.hold(stored)
     loop = MegatronLoop(SimpleNamespace(script=ScriptConfig(path="/a.py")))
-    return snapshot.read_archive(loop._code(Role(range(1))).archive)
+    return code_archive.read_archive(loop._code(Role(range(1))).archive)
 
 
 def test_workers_get_all_values_and_the_run_directory_only_harmless_ones(tmp_path):
-    snapshot.hold(CODE)
+    code_archive.hold(CODE)
     code = final_code((), ())
     code.save(tmp_path)
-    assert snapshot.read_archive(code.archive) == CODE
-    assert snapshot.read_archive(tmp_path / CODE_FILE).imports[0].variables == HARMLESS
+    assert code_archive.read_archive(code.archive) == CODE
+    assert code_archive.read_archive(tmp_path / CODE_FILE).imports[0].variables == HARMLESS
 
 
 def test_a_joining_node_gets_the_other_values_from_the_script(monkeypatch):

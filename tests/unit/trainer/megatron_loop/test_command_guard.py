@@ -103,7 +103,7 @@ def test_a_script_is_not_read_again_if_it_resumes_or_has_saved_nothing(monkeypat
 def test_an_unread_exec_costs_the_hooks_only_without_pending_skips(skips):
     assignment = Mock(
         plan=Mock(checkpoint=None, left_out=skips, resume_step=0),
-        snapshots=Mock(restore=None, abandoned=0, update=None),
+        megatron=Mock(restore=None, abandoned=0, update=None),
     )
     assignment.needs_hooks = Assignment.needs_hooks.fget(assignment)
     rank = Mock(_watch=None)

@@ -159,7 +159,7 @@ def test_a_repeat_removes_only_megatrons_files(folder):
 
 def load(folder, world_size=3, has_checkpoint=True):
     for rank in range(world_size):
-        assignment = Mock(rank=rank, world_size=world_size, snapshots=Mock(restore=None))
+        assignment = Mock(rank=rank, world_size=world_size, megatron=Mock(restore=None))
         assignment.plan = Mock(resume_step=4, checkpoint=has_checkpoint or None)
         assignment.config.checkpoint = Mock(location=str(folder.parent), timeout_seconds=0)
         assignment.config.megatron.load = Mock(folder=str(folder.parent), renumbers=False)

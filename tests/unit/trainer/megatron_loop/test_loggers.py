@@ -111,7 +111,7 @@ def planned(save: Path, generation: int, *arguments: str, **fields: Any) -> Atte
     """The attempt of a plan, which by default loads from disk and abandons nothing."""
     assignment: Any = SimpleNamespace(
         plan=SimpleNamespace(generation=generation),
-        snapshots=SimpleNamespace(**{"abandoned": 0, "holders": (), "rollbacks": ()} | fields),
+        megatron=SimpleNamespace(**{"abandoned": 0, "holders": (), "rollbacks": ()} | fields),
         config=SimpleNamespace(
             checkpoint=SimpleNamespace(is_on=True, location=str(save)),
             script=SimpleNamespace(arguments=arguments),

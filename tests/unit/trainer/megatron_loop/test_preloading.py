@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from everstep.trainer.megatron_loop.adapter import imports, preloading
-from everstep.trainer.script.snapshot import Snapshot
+from everstep.trainer.script.code_archive import Snapshot
 
 LOOP = "import megatron.training"
 FORK = "sys.path.insert(0, 'fork')"

@@ -141,7 +141,7 @@ def test_the_backoff_is_restored_from_a_snapshot_or_from_the_steps_file(tmp_path
     old.backoff = Backoff(500.0, 1.0, 20.0, True)
     line = {"step": 6, "loss": 3.0, "grad_norm": None, "rerun_backoff": old.backoff}
     (tmp_path / "steps.jsonl").write_text(json.dumps(line) + "\n")
-    assignment = Mock(logs=tmp_path / "logs", snapshots=Mock(trial=None))
+    assignment = Mock(logs=tmp_path / "logs", megatron=Mock(trial=None))
     of_earlier_release = {loss_history.LOSS_CURVE: "[]"}
     for saved in (loss_history.encode(old), {}, of_earlier_release):
         new = LossCurve(SpikeConfig())

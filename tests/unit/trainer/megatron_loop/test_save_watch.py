@@ -68,7 +68,7 @@ class Loop:
         assignment = SimpleNamespace(
             rank=0,
             config=SimpleNamespace(checkpoint=checkpoint, megatron=MegatronConfig(**settings)),
-            snapshots=SimpleNamespace(holders=snapshot is not None, restore=snapshot),
+            megatron=SimpleNamespace(holders=snapshot is not None, restore=snapshot),
             plan=SimpleNamespace(checkpoint=None),
             logs=Path("saved/run/logs"),
         )

@@ -9,7 +9,7 @@ import pytest
 from everstep.trainer.megatron_loop.adapter.in_place import cleanup
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners
 from everstep.trainer.megatron_loop.base.errors import Interrupted
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 START = """
 import contextlib, tempfile, torch
@@ -27,7 +27,7 @@ def found_in(tmp_path, monkeypatch):
         found = []
         monkeypatch.setattr("builtins.train", lambda: found.append(look()), raising=False)
         (path := tmp_path / "script.py").write_text(START + script)
-        snapshot.run_script(str(path))
+        code_archive.run_script(str(path))
         return found[0]
 
     return run

@@ -10,7 +10,7 @@ import pytest
 from everstep.trainer.megatron_loop.adapter.in_place.runs import ScriptRuns
 from everstep.trainer.megatron_loop.base.children import Child
 from everstep.trainer.megatron_loop.base.errors import CannotStay
-from everstep.trainer.script import snapshot, user_files
+from everstep.trainer.script import code_archive, user_files
 
 FILES = {
     "site-packages/modelopt/__init__.py": """
@@ -80,14 +80,14 @@ def run_twice(folder, script):
         ]:
             del sys.modules[name]
         sys.path[:0] = str(folder), str(folder / "site-packages")
-        snapshot.switch_to(user_files.of_script(path := str(folder / "script.py")))
+        code_archive.switch_to(user_files.of_script(path := str(folder / "script.py")))
         gc.freeze()
         runs = ScriptRuns()
         try:
             for rank in "01":
                 os.environ["RANK"] = rank
                 runs.begin(None)
-                snapshot.run_script(path)
+                code_archive.run_script(path)
                 runs.undo()
         except CannotStay as error:
             parent.send(str(error))

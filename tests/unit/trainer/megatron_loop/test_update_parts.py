@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from everstep.elastic.config.command_line import amended, differences
 from everstep.trainer.script import code_changes
-from everstep.trainer.script.snapshot import Snapshot
+from everstep.trainer.script.code_archive import Snapshot
 
 LINE = "config.yaml --lr=1e-3 --bf16 --data-path 0.5 a 0.5 b --eps -1e-3 optimizer.lr=3"
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter.imports import LIBRARIES, is_library
 from everstep.trainer.megatron_loop.adapter.in_place.owners import Owners, package_of
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 _FRAMEWORKS: Final = LIBRARIES | {"everstep", "nvidia_resiliency_ext", "nvtx"}
 _HARMLESS: Final = (nullcontext, redirect_stdout, redirect_stderr, open)
@@ -43,7 +43,7 @@ def _of_interpreter() -> set[str]:
 def on_stack(error: BaseException) -> str:
     """Return a clause that names the cleanup code which raising `error` here would run, or ""."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
-        if frame.f_globals is vars(snapshot):
+        if frame.f_globals is vars(code_archive):
             break
         if found := _in_frame(frame, type(error)):
             return f"leaving the script would run {found}"
@@ -88,7 +88,7 @@ def _in_frame(frame: FrameType, raised: type[BaseException]) -> str:
 @cache
 def _parsed(file: str) -> ast.AST | None:
     try:
-        return ast.parse(snapshot.source(file))
+        return ast.parse(code_archive.source(file))
     except (OSError, SyntaxError, ValueError):
         return None
 

@@ -17,7 +17,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from everstep.trainer.megatron_loop.adapter.imports import is_library
-from everstep.trainer.script import snapshot
+from everstep.trainer.script import code_archive
 
 _RESET: Final = frozenset({"megatron", "transformer_engine", "modelopt", "nvidia_resiliency_ext"})
 OF_KERNELS: Final = "megatron.core.tuning"
@@ -34,7 +34,7 @@ class Owners:
         self.kept: set[str] = set()
         """The modules that stay imported."""
         self._reset = {*_RESET}
-        code = snapshot.current()
+        code = code_archive.current()
         self._files, self._entry = (code.files, code.entry) if code else ({}, "")
         self.package: str | None = None
         """The package of a console script, or after -m, which is the user's even if installed."""
@@ -87,7 +87,9 @@ class Owners:
     def assigned_names(self) -> set[str]:
         """Return the attributes that the forgotten code assigns, going by its source."""
         files = (globals_of(sys.modules[name]).get("__file__") for name in self.scripts_modules())
-        sources = (self._files.get(snapshot.absolute(str(it)), b"") for it in (self._entry, *files))
+        sources = (
+            self._files.get(code_archive.absolute(str(it)), b"") for it in (self._entry, *files)
+        )
         return {name for source in sources for name in _assigned_in(source)}
 
     def _forgets(self, code: Globals) -> bool:
@@ -102,7 +104,7 @@ class Owners:
             return False
         # The copy of the code lacks modules whose names are computed after the job's start.
         is_late = name not in self.kept and package_of(name) not in self._of_interpreter
-        return snapshot.absolute(file) in self._files or (is_late and not _is_installed(file))
+        return code_archive.absolute(file) in self._files or (is_late and not _is_installed(file))
 
 
 def package_of(module: object) -> str:
@@ -149,8 +151,8 @@ def _uses_megatron(module: str) -> bool:
 @cache
 def _is_installed(file: str) -> bool:
     """Return whether `pip install --target` has put a file where it is."""
-    roots = {*map(snapshot.absolute, sys.path)}
-    root = next((it for it in Path(snapshot.absolute(file)).parents if str(it) in roots), None)
+    roots = {*map(code_archive.absolute, sys.path)}
+    root = next((it for it in Path(code_archive.absolute(file)).parents if str(it) in roots), None)
     return root is not None and any(root.glob("*.dist-info"))
 
 

@@ -36,7 +36,7 @@ class Baseline:
         self._assignment = assignment
         self._store = store
         self.decides = assignment.rank == 0
-        self._is_update = assignment.snapshots.trial is not None
+        self._is_update = assignment.megatron.trial is not None
         self._must_write = self.decides and self._is_update
         self._new: dict[str, Values] = {}
         if self.decides:
@@ -79,7 +79,7 @@ class Baseline:
         """Raise MustNotTrain if there are `names`, unless the ranks only save or try an update."""
         if self._is_update:
             self.warn(part, names)
-        elif names and self.decides and not self._assignment.snapshots.saves_first:
+        elif names and self.decides and not self._assignment.megatron.saves_first:
             raise MustNotTrain(
                 f"The job's inputs changed while it ran: {self._describe(part, names)}. Undo that "
                 "unless you want to train with it, and start the job again"
@@ -89,7 +89,7 @@ class Baseline:
         """Record the inputs, if this is the first plan that trains with the job's command."""
         if not self._must_write:
             return
-        path = self._path(self._assignment.snapshots.command)
+        path = self._path(self._assignment.megatron.command)
 
         try:
             _in_time(lambda: replace_file(path, msgspec.json.encode(self._new)))
@@ -97,13 +97,13 @@ class Baseline:
             _warn_of_record(path, error)
 
     def _read(self) -> dict[str, Values]:
-        snapshots = self._assignment.snapshots
-        path = self._path(snapshots.update)
+        megatron_plan = self._assignment.megatron
+        path = self._path(megatron_plan.update)
         try:
             return msgspec.json.decode(_in_time(path.read_bytes), type=dict[str, Values])
         except (FileNotFoundError, msgspec.DecodeError) as error:
             self._must_write = True
-            if snapshots.holders:
+            if megatron_plan.holders:
                 _warn_of_record(path, error)
         except OSError as error:
             _warn_of_record(path, error)

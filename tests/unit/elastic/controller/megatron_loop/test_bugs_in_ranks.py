@@ -38,7 +38,7 @@ def bug(stage, feature="", step=5, times=1, **kwargs):
 
 
 def save(stage, step=4):
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     stage.run()
     stage.finalize(step)
     stage.script_ends(step, is_early=True)
@@ -63,10 +63,10 @@ def test_dropped_features_cost_no_gpu_and_no_restart(training):
     features = [f"feature {number}" for number in range(12)]
     for feature in features[0], *features:
         bug(stage, feature)
-    assert list(stage.plan.snapshots.without) == features and level(stage) == "reduced_tp"
+    assert list(stage.plan.megatron.banned_features) == features and level(stage) == "reduced_tp"
     assert record(stage).recoveries == 0 and not record(stage).attempts
     stage.raises(5, 0)
-    assert len(stage.ranks) == 6 and not stage.plan.snapshots.saves_first
+    assert len(stage.ranks) == 6 and not stage.plan.megatron.saves_first
 
 
 def test_a_rare_bug_costs_no_level(training):
@@ -75,18 +75,18 @@ def test_a_rare_bug_costs_no_level(training):
         bug(stage)
         stage.run()
         stage.commit(step)
-    assert not (stage.finish or record(stage).bans or stage.plan.snapshots.saves_first)
+    assert not (stage.finish or record(stage).bans or stage.plan.megatron.saves_first)
 
 
 def test_a_bug_in_taking_snapshots_keeps_the_last_one_until_loading_fails_too(training):
     stage = training()
     stage.finalize(2)
     bug(stage, "snapshots", times=2)
-    assert stage.plan.snapshots.restore.step == 4 and level(stage) == "restarts"
-    assert BUG in stage.plan.snapshots.without["snapshots"]
+    assert stage.plan.megatron.restore.step == 4 and level(stage) == "restarts"
+    assert BUG in stage.plan.megatron.banned_features["snapshots"]
     bug(stage, "snapshots", times=2)
     stage.write_snapshot()
-    assert stage.plan.snapshots.restore is None and stage.plan.checkpoint.step == 2
+    assert stage.plan.megatron.restore is None and stage.plan.checkpoint.step == 2
 
 
 @pytest.mark.parametrize("feature", ["", "snapshots"])

@@ -53,7 +53,7 @@ def repeat(stage, norm=NORM):
     """The ranks start, and get this gradient norm in the step that is checked."""
     stage.run()
     plan = stage.plan
-    check = plan.snapshots.check
+    check = plan.megatron.check
     result = StepResult(check.known.step if check.known else plan.resume_step, 5.0, norm, 24)
     if stage.check(result):
         stage.answer()
@@ -71,11 +71,11 @@ def outcomes(stage):
 def test_only_the_first_recovery_of_a_kind_repeats_a_step(stage):
     train(stage, 4)
     kill_process(stage)
-    assert (stage.plan.resume_step, stage.plan.snapshots.check.known.step) == (6, 6)
+    assert (stage.plan.resume_step, stage.plan.megatron.check.known.step) == (6, 6)
     repeat(stage)
     train(stage, 10)
     kill_process(stage)
-    assert (stage.plan.resume_step, stage.plan.snapshots.check) == (13, None)
+    assert (stage.plan.resume_step, stage.plan.megatron.check) == (13, None)
     stage.run()
     train(stage, 20)
     lose_gpu(stage)
@@ -90,7 +90,7 @@ def test_a_repeated_step_keeps_its_batch_in_every_attempt(successors):
     train(stage, 4)
     lose_gpu(stage)
     for norm in 2 * NORM, NORM:
-        deferral = Deferral.of(stage.plan.snapshots)
+        deferral = Deferral.of(stage.plan.megatron)
         assert (stage.plan.resume_step, deferral.at(6), deferral.at(7)) == (6, (0, 0), (1, 1))
         repeat(stage, norm)
     assert outcomes(stage) == ["fewer_replicas retried", "fewer_replicas verified"]
@@ -105,8 +105,8 @@ def test_a_verified_guest_with_fewer_stages_does_not_vouch_for_one_at_reduced_tp
         train(stage, step)
         stage.kill(stage.ranks[-1].device)
         stage.answer()
-        checked.append((min(stage.plan.degrees()), bool(stage.plan.snapshots.check)))
-        repeat(stage) if stage.plan.snapshots.check else stage.run()
+        checked.append((min(stage.plan.degrees()), bool(stage.plan.megatron.check)))
+        repeat(stage) if stage.plan.megatron.check else stage.run()
     assert checked == [((2, 2), True), ((2, 2), False), ((1, 1, 1), True)]
 
 
@@ -115,7 +115,7 @@ def test_a_committed_step_is_not_given_up_for_a_check(stage):
     stage.commit(6)
     stage.snapshot(5)
     kill_process(stage)
-    assert (stage.plan.resume_step, stage.plan.snapshots.check.known) == (7, None)
+    assert (stage.plan.resume_step, stage.plan.megatron.check.known) == (7, None)
     repeat(stage)
     train(stage, 10)
     kill_process(stage)
@@ -151,7 +151,7 @@ def test_the_results_of_an_unverified_layout_prove_nothing(stage):
     repeat(stage)
     train(stage, 10)
     kill_process(stage)
-    assert stage.plan.snapshots.check.known is None
+    assert stage.plan.megatron.check.known is None
 
 
 def test_a_smaller_job_counts_its_microbatches_even_after_a_rollback(stage):
@@ -159,7 +159,7 @@ def test_a_smaller_job_counts_its_microbatches_even_after_a_rollback(stage):
     lose_gpu(stage)
     stage.run()
     stage.weights_differ(5, sound_before=2)
-    assert (stage.plan.resume_step, stage.plan.snapshots.check.kind) == (2, "reduced_tp")
+    assert (stage.plan.resume_step, stage.plan.megatron.check.kind) == (2, "reduced_tp")
 
 
 def test_each_mismatch_leads_to_the_next_safer_kind(stage):
@@ -175,12 +175,12 @@ def test_each_mismatch_leads_to_the_next_safer_kind(stage):
     assert (len(stage.plan.placement), stage.plan.resume_step) == (9, 6)
     fail_twice(stage, 2.3)
     repeat(stage, 2.4)
-    assert (stage.plan.checkpoint.step, stage.plan.snapshots.check.known.step) == (1, 6)
+    assert (stage.plan.checkpoint.step, stage.plan.megatron.check.known.step) == (1, 6)
     repeat(stage)
     assert outcomes(stage)[-2:] == ["same_layout mismatch", "checkpoint verified"]
     train(stage, 10)
     kill_process(stage)
-    assert stage.plan.snapshots.restore is None
+    assert stage.plan.megatron.restore is None
 
 
 def test_a_kind_is_kept_if_the_safer_one_gives_the_same_new_result(stage):
@@ -199,7 +199,7 @@ def test_a_dying_gpus_result_costs_no_committed_step(stage):
     train(stage, 4, norm=2.1)
     kill_process(stage)
     fail_twice(stage, NORM)
-    assert (stage.plan.snapshots.restore.step, stage.plan.snapshots.check.known.step) == (6, 7)
+    assert (stage.plan.megatron.restore.step, stage.plan.megatron.check.known.step) == (6, 7)
     repeat(stage)
     train(stage, 10)
     kill_process(stage)
@@ -216,7 +216,7 @@ def test_a_disputed_result_does_not_become_the_known_one_after_another_failure(s
     stage.snapshot(6)
     stage.results[SnapshotId(stage.plan.generation, 6)] = (StepResult(6, 5.0, 2.1, 24),)
     kill_process(stage)
-    assert stage.plan.snapshots.check.known is None
+    assert stage.plan.megatron.check.known is None
 
 
 def test_snapshots_are_kept_if_the_checkpoint_gives_the_same_new_result(stage):
@@ -228,7 +228,7 @@ def test_snapshots_are_kept_if_the_checkpoint_gives_the_same_new_result(stage):
     repeat(stage, 2.1)
     train(stage, 10)
     kill_process(stage)
-    assert stage.plan.snapshots.restore.step == 11
+    assert stage.plan.megatron.restore.step == 11
 
 
 @pytest.fixture(params=[False, True], ids=["one leader", "new leaders"])
@@ -241,7 +241,7 @@ def fail_in_place(stage, committed, fail=kill_process, origin=Origin.KEPT):
     train(stage, committed)
     stage.processes = dict.fromkeys(stage.ranks, (origin, ""))
     fail(stage)
-    return stage.plan.snapshots.check
+    return stage.plan.megatron.check
 
 
 def test_in_place_is_checked_again_with_a_warm_spare_and_with_another_layout(staying):
@@ -260,7 +260,7 @@ def test_in_place_is_checked_again_with_a_warm_spare_and_with_another_layout(sta
 def test_after_a_mismatch_in_place_new_processes_repeat_the_same_step(staying):
     fail_in_place(staying, 4, lose_gpu)
     repeat(staying, 2 * NORM)
-    assert (staying.plan.is_in_place, staying.plan.snapshots.restore.step) == (False, 5)
+    assert (staying.plan.is_in_place, staying.plan.megatron.restore.step) == (False, 5)
     repeat(staying)
     assert outcomes(staying) == ["in_place retried", "reduced_tp verified", "in_place mismatch"]
     fail_in_place(staying, 10)

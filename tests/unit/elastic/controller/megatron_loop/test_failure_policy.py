@@ -179,7 +179,7 @@ def test_errors_while_starting_are_not_compared_across_a_long_run():
         stage.raises(0, *ALL)
         stage.run()
         stage.commit(step)
-    assert not stage.plan.snapshots.saves_first
+    assert not stage.plan.megatron.saves_first
     assert len(stage.sent(FailureRecord)[-1].attempts) == 1
 
 
@@ -199,7 +199,7 @@ def test_an_outage_that_was_overcome_leaves_the_next_one_all_its_time():
         began_at = stage.now
         while stage.now < began_at + 25:
             stage.raises(step, *ALL, error="OSError")
-            assert not stage.plan.snapshots.saves_first
+            assert not stage.plan.megatron.saves_first
         stage.run()
         stage.commit(step + 6)
 

@@ -104,7 +104,7 @@ def test_spikes_that_vanish_with_other_weights_only_make_the_next_rerun_exact():
     watched = []
     for step in range(20, 120, 20):
         job.fail_once(step, since_snapshot=5)
-        watched.append(job.plan.snapshots.watch_until > job.now)
+        watched.append(job.plan.megatron.watch_until > job.now)
     assert watched == [False, False, True, True, True]
     assert not job.banned
 

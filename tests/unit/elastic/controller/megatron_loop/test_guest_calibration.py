@@ -200,7 +200,7 @@ def test_slow_whole_replicas_get_their_guest_back_after_one_generation():
 def test_if_both_are_slow_only_the_correction_that_helped_stays():
     stage = with_guest()
     assert (restarts(stage, guests=2, whole=1.2), stage.microbatches) == (3, [10])
-    assert stage.plan.snapshots.guest_slowdown == pytest.approx(2.0)
+    assert stage.plan.megatron.guest_slowdown == pytest.approx(2.0)
 
 
 def test_data_that_limits_every_plan_costs_one_restart():

@@ -160,7 +160,7 @@ def test_deadlines_follow_the_start_of_new_processes_and_not_the_faster_recoveri
     stage = training(successors=successors)
     for _ in range(2):
         recover(stage)
-        assert stage.plan.snapshots.stage_seconds == 150
+        assert stage.plan.megatron.stage_seconds == 150
         train(stage)
 
 

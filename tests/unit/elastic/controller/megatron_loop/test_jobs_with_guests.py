@@ -106,8 +106,8 @@ def test_a_guest_that_is_ready_does_not_make_the_loaded_snapshot_committed():
     guest = stage.ranks[GUEST_RANK]
     stage.report(0, *(PhaseDone(2, guest, phase, 0.0) for phase in RecoveryPhase))
     restart(stage, GUEST_RANK)
-    snapshots = stage.plan.snapshots
-    assert (snapshots.restore, snapshots.fallback) == (SnapshotId(1, 5), SnapshotId(1, 4))
+    megatron_plan = stage.plan.megatron
+    assert (megatron_plan.restore, megatron_plan.fallback) == (SnapshotId(1, 5), SnapshotId(1, 4))
 
 
 def test_only_whole_replicas_end_the_job(start):
@@ -151,7 +151,7 @@ def test_a_refusal_restarts_the_job_without_guests_and_blames_nobody(start):
     stage.answer()
     plan = stage.plan
     assert (plan.generation, list(plan.rows), plan.resume_step) == (3, [1, 2], 5)
-    assert plan.snapshots.why_no_guests == WHY
+    assert plan.megatron.why_no_guests == WHY
     assert [each["reason"] for each in stage.entries("guests_refused")] == [WHY]
     assert stage.sent(Fence) == stage.entries("script_error") == []
     assert len(stage.entries("failure")) == 1
@@ -173,7 +173,7 @@ def test_a_refusal_in_a_whole_job_restarts_nothing_and_outlives_the_rank(start):
 def test_a_refusal_of_an_earlier_start_does_not_count():
     earlier = ("plan", 7), ("guests_refused", 7, WHY)
     stage = with_guest(MegatronStage(SHAPE, journaled=earlier, successors=True))
-    assert stage.plan.snapshots.why_no_guests == ""
+    assert stage.plan.megatron.why_no_guests == ""
 
 
 def test_an_error_that_repeats_with_guests_is_tried_without_them_and_then_with_all_gpus(start):
@@ -182,8 +182,8 @@ def test_an_error_that_repeats_with_guests_is_tried_without_them_and_then_with_a
         assert stage.plan.guests
         stage.raises(5, GUEST_RANK, GUEST_RANK + 1)
         stage.run()
-    assert not stage.plan.guests and not stage.plan.snapshots.saves_first
-    assert "bad sample" in stage.plan.snapshots.why_no_guests
+    assert not stage.plan.guests and not stage.plan.megatron.saves_first
+    assert "bad sample" in stage.plan.megatron.why_no_guests
     stage.raises(5, 0, 1)
     assert "bad sample" in stage.entries("waiting_for_devices")[0]["reason"]
 
@@ -198,8 +198,8 @@ def test_a_crash_that_repeats_with_guests_is_tried_without_them():
         stage.handle(structs.replace(crash, failure=failure))
         stage.replace(member)
         stage.answer_and_retry()
-    assert not stage.plan.guests and not stage.plan.snapshots.saves_first
-    assert "misaligned address" in stage.plan.snapshots.why_no_guests
+    assert not stage.plan.guests and not stage.plan.megatron.saves_first
+    assert "misaligned address" in stage.plan.megatron.why_no_guests
 
 
 def test_a_doubted_step_is_repeated_without_guests_which_return_afterwards(start):

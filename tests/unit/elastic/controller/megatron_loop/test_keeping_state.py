@@ -90,7 +90,7 @@ def test_no_node_is_dropped_while_most_are_silent():
     stage.answer(0, 1)
     stage.wait(LIMITS.agent_timeout_seconds / 2)
     stage.answer(2)
-    assert (dropped(stage), stage.plan.snapshots.restore) == ([], STEP_4)
+    assert (dropped(stage), stage.plan.megatron.restore) == ([], STEP_4)
     assert [entry["silent"] for entry in stage.entries("agents_silent")] == [3]
 
 
@@ -122,7 +122,7 @@ def test_dropped_nodes_are_awaited_and_bring_their_snapshots_back(start):
     stage.memory[1] = held
     stage.node_returns(1)
     stage.answer(1)
-    assert stage.plan.snapshots.restore == STEP_4
+    assert stage.plan.megatron.restore == STEP_4
 
 
 # Snapshots that agents wrote on their own.
@@ -136,7 +136,7 @@ def test_survivors_complete_the_snapshot_that_departed_agents_began_to_write(sta
     stage.answer()
     assert stage.sent(WriteSnapshot)[-1].writers == (*[NO_NODE] * 4, 0, 0)
     write(stage)
-    assert (stage.plan.resume_step, stage.plan.snapshots.folder) == (5, STEP_4.folder_in("/save"))
+    assert (stage.plan.resume_step, stage.plan.megatron.folder) == (5, STEP_4.folder_in("/save"))
 
 
 def test_the_first_plan_loads_a_snapshot_that_was_completed_after_the_controller_started():
@@ -146,7 +146,7 @@ def test_the_first_plan_loads_a_snapshot_that_was_completed_after_the_controller
     stage.on_disk = (HeldSnapshot(STEP_4, 6, tuple(range(6))),)
     stage.controller.handle(SnapshotsFound(stage.on_disk), stage.now)
     stage.wait()
-    assert (stage.plan.generation, stage.plan.snapshots.restore) == (2, STEP_4)
+    assert (stage.plan.generation, stage.plan.megatron.restore) == (2, STEP_4)
 
 
 def test_a_job_halts_rather_than_start_over_while_its_storage_is_unreadable():
@@ -227,7 +227,7 @@ def test_after_sigterm_the_snapshot_is_written_before_megatron_saves(start):
     stage.answer()
     assert stage.plan.generation == 1
     write(stage)
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
 
 
 def test_a_stopped_job_holds_its_snapshot_beyond_the_grace_period_until_storage_returns():
@@ -267,4 +267,4 @@ def test_an_older_snapshot_in_memory_is_loaded_if_the_disk_stays_unreadable():
     stage.kill(DeviceId(1, 0))
     stage.answer()
     stage.wait(SAVES.timeout_seconds)
-    assert (stage.finish, stage.plan.snapshots.restore) == (None, SnapshotId(1, 3))
+    assert (stage.finish, stage.plan.megatron.restore) == (None, SnapshotId(1, 3))

@@ -71,8 +71,8 @@ def test_the_newest_complete_snapshot_is_restored_even_if_nobody_reported_it(sta
     restart(stage)
     plan = stage.plan
     assert (plan.action, plan.resume_step) == (Action.CONTINUE, 6)
-    assert plan.snapshots.restore == SnapshotId(1, 5)
-    assert plan.snapshots.holders == ((0,), (0,), (1,), (1,), (2,), (2,))
+    assert plan.megatron.restore == SnapshotId(1, 5)
+    assert plan.megatron.holders == ((0,), (0,), (1,), (1,), (2,), (2,))
     entry = stage.entries("plan")[-1]
     assert (entry["snapshot"], entry["snapshot_copies"], entry["lost_steps"]) == (5, 2, 0)
     assert entry["state_source"] == StateSource.PEERS
@@ -85,8 +85,8 @@ def test_a_spare_node_loads_the_copies_of_the_lost_one_from_its_buddy(start):
     stage.lose_node(1)
     stage.answer()
     plan = stage.plan
-    assert (plan.action, plan.snapshots.restore) == (Action.SWAP_SPARE, SnapshotId(1, 4))
-    assert plan.snapshots.holders[2:4] == ((2,), (2,))
+    assert (plan.action, plan.megatron.restore) == (Action.SWAP_SPARE, SnapshotId(1, 4))
+    assert plan.megatron.holders[2:4] == ((2,), (2,))
     assert [member.device.node for member in stage.ranks] == [0, 0, 3, 3, 2, 2]
 
 
@@ -98,7 +98,7 @@ def test_a_node_without_workers_is_awaited_for_its_memory(start):
     stage.answer(0, 2)
     assert stage.controller.phase is Phase.QUIESCING
     stage.answer(1)
-    assert stage.plan.snapshots.holders[2] == (1, 2)
+    assert stage.plan.megatron.holders[2] == (1, 2)
 
 
 @pytest.mark.parametrize("is_needed", [False, True])
@@ -138,7 +138,7 @@ def test_a_checkpoint_that_is_newer_than_the_snapshot_is_loaded(start):
     stage.commit(4)
     stage.finalize(5)
     restart(stage)
-    assert (stage.plan.checkpoint, stage.plan.snapshots.restore) == (CheckpointId(5, 1), None)
+    assert (stage.plan.checkpoint, stage.plan.megatron.restore) == (CheckpointId(5, 1), None)
 
 
 def test_without_checkpoints_a_job_that_lost_committed_steps_halts(start):
@@ -168,7 +168,7 @@ def test_a_snapshot_of_steps_that_were_taken_again_is_not_restored(start):
     restart(stage)
     stage.memory.update(given_up)
     restart(stage)
-    assert (stage.plan.resume_step, stage.plan.snapshots.restore) == (0, None)
+    assert (stage.plan.resume_step, stage.plan.megatron.restore) == (0, None)
 
 
 def test_a_damaged_copy_is_not_used(start):
@@ -179,7 +179,7 @@ def test_a_damaged_copy_is_not_used(start):
     stage.successors = False
     stage.report(1, SnapshotDamaged(1, SnapshotId(1, 4), 2))
     stage.answer(2)
-    assert stage.plan.snapshots.holders[2:4] == ((2,), (1, 2))
+    assert stage.plan.megatron.holders[2:4] == ((2,), (1, 2))
     assert stage.entries("snapshot_damaged") == [{"node": 1, "step": 4, "rank": 2}]
 
 
@@ -202,8 +202,8 @@ def test_a_start_loads_the_snapshot_that_the_last_one_wrote_unless_it_is_refused
     earlier = (("checkpoint", 29, 2, "shared"),)
     stage = start(shape_of(first_step=42, snapshot_on_disk=written), journaled=earlier, runs=False)
     plan = stage.plan
-    assert (plan.generation, plan.resume_step, plan.snapshots.restore) == (8, 42, written)
-    assert plan.snapshots.folder == written.folder_in("/save")
+    assert (plan.generation, plan.resume_step, plan.megatron.restore) == (8, 42, written)
+    assert plan.megatron.folder == written.folder_in("/save")
     stage.report(0, CheckpointRefused(8, stage.ranks[0], CheckpointId(41, 7), "cut", Tier.LOCAL))
     stage.answer()
     assert stage.plan.checkpoint == CheckpointId(29, 2)
@@ -280,8 +280,8 @@ def test_a_node_that_drains_stays_while_it_holds_the_fallback_snapshot(start):
     stage.snapshot(5, copied=False)
     stage.replace(stage.kill(stage.ranks[0].device, starting=True))
     stage.answer()
-    snapshots = stage.plan.snapshots
-    assert (snapshots.restore, snapshots.fallback) == (SnapshotId(2, 5), SnapshotId(1, 4))
+    megatron_plan = stage.plan.megatron
+    assert (megatron_plan.restore, megatron_plan.fallback) == (SnapshotId(2, 5), SnapshotId(1, 4))
     stage.run()
     assert not stage.sent(Leave)
     stage.commit(6)
@@ -302,7 +302,7 @@ def test_a_job_that_cannot_shrink_writes_its_snapshot_waits_and_resumes_from_mem
     stage.node_returns(1)
     stage.answer(1)
     assert (stage.plan.action, stage.plan.resume_step) == (Action.CONTINUE, 5)
-    assert stage.plan.snapshots.holders
+    assert stage.plan.megatron.holders
 
 
 def test_the_written_snapshot_is_loaded_if_memory_is_lost_meanwhile(start):
@@ -316,8 +316,8 @@ def test_the_written_snapshot_is_loaded_if_memory_is_lost_meanwhile(start):
     stage.node_returns(1)
     stage.node_returns(2)
     stage.answer()
-    assert (stage.plan.resume_step, stage.plan.snapshots.holders) == (5, ())
-    assert stage.plan.snapshots.folder == SnapshotId(1, 4).folder_in("/save")
+    assert (stage.plan.resume_step, stage.plan.megatron.holders) == (5, ())
+    assert stage.plan.megatron.folder == SnapshotId(1, 4).folder_in("/save")
 
 
 @pytest.mark.parametrize(("problem", "outcome"), [("", "saved"), ("disk full", "halted")])
@@ -421,7 +421,7 @@ def test_after_a_failure_during_a_stop_the_snapshot_is_written_and_then_saved(st
     stage.handle(StopRequested("SIGTERM", save=True))
     restart(stage)
     write(stage)
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     stage.run()
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
@@ -435,7 +435,7 @@ def test_a_stop_during_a_recovery_keeps_the_snapshot_though_new_ranks_start_too_
     stage.handle(StopRequested("SIGTERM", save=True))
     stage.answer()
     write(stage)
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     stage.wait(SAVES.grace_seconds)
     assert (stage.finish.outcome, stage.finish.reason) == ("saved", "SIGTERM")
 
@@ -474,7 +474,7 @@ def test_a_halt_after_too_many_recoveries_saves_first():
         stage.run()
         stage.replace(stage.kill(stage.devices[attempt], starting=True))
         stage.answer()
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "halted"
@@ -490,10 +490,10 @@ def test_an_error_that_repeats_halts_the_job_after_a_save_and_blames_nobody(star
     stage = start(spares=3) if len(ranks) > 1 else start(RIGID)
     stage.commit(4)
     stage.raises(6, *ranks)
-    assert (stage.plan.resume_step, stage.plan.snapshots.saves_first) == (5, False)
+    assert (stage.plan.resume_step, stage.plan.megatron.saves_first) == (5, False)
     stage.run()
     stage.raises(6, *ranks)
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "halted"
@@ -526,7 +526,7 @@ def test_a_gpu_stays_banned_only_if_the_error_stays_behind(follows_the_rank, ste
         stage.raises(step, 2)
     else:
         stage.commit(6)
-    assert stage.plan.snapshots.saves_first == follows_the_rank
+    assert stage.plan.megatron.saves_first == follows_the_rank
     banned = [ban.what for ban in stage.sent(FailureRecord)[-1].bans]
     assert banned == ([] if follows_the_rank else [str(GPU)]) and not stage.sent(Fence)
 
@@ -563,7 +563,7 @@ def test_a_result_that_is_wrong_everywhere_ends_the_job_with_a_checkpoint(start)
     stage.commit(4)
     anomaly(stage, 5, Diagnosis.CORRECT, Remedy.HALT)
     stage.answer()
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     stage.finalize(4)
     stage.script_ends(4, is_early=True)
     assert stage.finish.outcome == "failed_on_result_validation"

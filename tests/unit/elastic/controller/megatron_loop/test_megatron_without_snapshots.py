@@ -31,4 +31,4 @@ def test_a_job_that_is_short_of_memory_keeps_only_the_safe_snapshot(successors, 
     stage.replace(stage.kill(stage.ranks[1].device))
     stage.answer()
     stage.wait()
-    assert [stage.plan.snapshots.restore, stage.plan.snapshots.fallback] == kept
+    assert [stage.plan.megatron.restore, stage.plan.megatron.fallback] == kept

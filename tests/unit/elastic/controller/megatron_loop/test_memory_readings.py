@@ -48,22 +48,22 @@ def test_the_fullest_gpu_decides_the_microbatch_group(stage, total, group, peak)
     measure(stage, 9000, rank=0, step=6)
     lose_a_gpu(stage)
     entry = stage.entries("plan")[-1]
-    assert stage.plan.snapshots.microbatch_group == group
+    assert stage.plan.megatron.microbatch_group == group
     assert (entry["expected_peak_bytes"], entry["allocatable_bytes"]) == (peak, total - 50)
 
 
 def test_fewer_replicas_are_tried_if_it_is_unknown_how_much_of_the_peak_grows(stage):
     measure(stage, 1000)
     lose_a_gpu(stage)
-    assert (len(stage.ranks), stage.plan.snapshots.microbatch_group) == (4, 0)
+    assert (len(stage.ranks), stage.plan.megatron.microbatch_group) == (4, 0)
 
 
 def test_a_measurement_outlasts_plans_without_steps_and_updates(stage):
     measure(stage, 1100)
     lose_a_gpu(stage)
-    memory = stage.plan.snapshots.memory
+    memory = stage.plan.megatron.memory
     run_out_of_memory(stage)
-    assert stage.plan.generation == 3 and stage.plan.snapshots.memory == memory
+    assert stage.plan.generation == 3 and stage.plan.megatron.memory == memory
     updated = with_command(SHAPE.with_megatron(memory=memory), command_shape(SHAPE))
     assert updated.megatron.memory.total == 1100
 
@@ -71,11 +71,11 @@ def test_a_measurement_outlasts_plans_without_steps_and_updates(stage):
 def test_the_peak_of_a_larger_group_is_not_taken_for_that_of_the_healthy_job(stage):
     measure(stage, 1400)
     lose_a_gpu(stage)
-    before = stage.plan.snapshots.memory
+    before = stage.plan.megatron.memory
     stage.run()
     measure(stage, 1400, peak=1300, step=8)
     run_out_of_memory(stage)
-    after = stage.plan.snapshots.memory
+    after = stage.plan.megatron.memory
     assert (after.replicas, after.activations) == (2, before.activations)
 
 
@@ -83,8 +83,8 @@ def test_the_scripts_own_group_is_tried_before_the_size_is_given_up(stage):
     stage.commit(4)
     lose_a_gpu(stage)
     for generation, group in (2, 3), (3, 0):
-        assert (stage.plan.generation, stage.plan.snapshots.microbatch_group) == (generation, group)
-        assert len(stage.ranks) == 4 and not stage.plan.snapshots.saves_first
+        assert (stage.plan.generation, stage.plan.megatron.microbatch_group) == (generation, group)
+        assert len(stage.ranks) == 4 and not stage.plan.megatron.saves_first
         run_out_of_memory(stage)
     assert "ran out of memory on 4 GPUs" in stage.entries("waiting_for_devices")[0]["reason"]
 
@@ -93,8 +93,8 @@ def test_a_script_whose_schedule_rejects_other_groups_gets_its_own(stage):
     stage.commit(4)
     lose_a_gpu(stage)
     for _ in range(2):
-        assert stage.plan.snapshots.microbatch_group == 3
+        assert stage.plan.megatron.microbatch_group == 3
         stage.run()
         stage.raises(5, 0, error="IndexError: list index out of range")
         stage.answer_and_retry()
-    assert (len(stage.ranks), stage.plan.snapshots.microbatch_group) == (4, 0)
+    assert (len(stage.ranks), stage.plan.megatron.microbatch_group) == (4, 0)

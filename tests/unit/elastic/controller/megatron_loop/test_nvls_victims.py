@@ -49,7 +49,7 @@ def blame(stage, error, steps_between, neighbor=survives, position=0):
         for member in neighbors[position:]:
             neighbor(stage, member)
         stage.answer_and_retry()
-        if stage.finish or stage.plan.snapshots.saves_first:
+        if stage.finish or stage.plan.megatron.saves_first:
             break
         stage.run()
         if steps_between:
@@ -102,10 +102,10 @@ def test_error_226_in_one_step_is_waited_out_only_if_the_pair_test_fails(is_outa
     for _ in range(20):
         reports(stage, stage.ranks[0])
         stage.answer_and_retry()
-        if stage.plan.snapshots.saves_first:
+        if stage.plan.megatron.saves_first:
             break
         stage.run()
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     pauses = [retry for retry in stage.entries("retry") if retry["seconds"]]
     assert (len(pauses) > 1) == is_outage
 

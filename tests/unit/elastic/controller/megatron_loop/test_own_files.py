@@ -32,7 +32,7 @@ def recover(stage):
 def test_snapshots_from_before_a_file_showed_are_not_loaded(stage):
     observe(stage, 5, FOUND)
     plan = recover(stage)
-    assert (plan.checkpoint.step, plan.snapshots.restore) == (4, None)
+    assert (plan.checkpoint.step, plan.megatron.restore) == (4, None)
     assert [each["reason"] for each in stage.entries("no_snapshots")] == ["ema.pt was saved"]
 
 
@@ -40,7 +40,7 @@ def test_snapshots_are_loaded_again_after_a_save_without_files(stage):
     observe(stage, 5, FOUND)
     observe(stage, 8, OwnFiles())
     stage.commit(9)
-    assert recover(stage).snapshots.restore == (1, 9)
+    assert recover(stage).megatron.restore == (1, 9)
     assert not any(each["bans"] for each in stage.entries("bans")[-1:])
 
 

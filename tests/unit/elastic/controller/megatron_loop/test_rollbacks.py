@@ -92,7 +92,7 @@ def test_a_rollback_loads_the_newest_state_that_is_old_enough(
     stage = start(saved, older, POLICY(rollback_steps=steps))
     spike(stage)
     assert loaded(stage) == (first, Range(first, 22))
-    assert bool(stage.plan.snapshots.holders) == is_from_memory
+    assert bool(stage.plan.megatron.holders) == is_from_memory
     assert [(it["step"], it["last_step"]) for it in stage.entries("steps_corrupt")] == [(first, 21)]
 
 
@@ -126,15 +126,15 @@ def test_failures_during_a_rollback_neither_load_abandoned_steps_nor_change_the_
     assert loaded(stage) == (13, Range(13, 22))
     restart(stage)
     assert loaded(stage) == (13, Range(13, 22))
-    assert stage.plan.snapshots.check.known is None
+    assert stage.plan.megatron.check.known is None
     stage.memory.clear()
     stage.saved_steps = 9, 19
     restart(stage)
-    assert (*loaded(stage), stage.plan.snapshots.abandoned) == (10, Range(13, 22), 22)
+    assert (*loaded(stage), stage.plan.megatron.abandoned) == (10, Range(13, 22), 22)
     stage.run()
     stage.commit(22)
     restart(stage)
-    assert (*loaded(stage), stage.plan.snapshots.abandoned) == (23, Range(13, 22), 0)
+    assert (*loaded(stage), stage.plan.megatron.abandoned) == (23, Range(13, 22), 0)
     assert len(stage.entries("rollback")) == 1
 
 

@@ -95,7 +95,7 @@ def banned(stage):
 
 
 def check_is_set_aside(stage):
-    assert stage.plan.checkpoint.step == CHECKPOINT.step and stage.plan.snapshots.abandoned == 47
+    assert stage.plan.checkpoint.step == CHECKPOINT.step and stage.plan.megatron.abandoned == 47
     assert "the snapshot of iteration 47 does not load" in stage.plan.reason
     (entry,) = stage.entries("snapshot_not_loaded")
     assert (entry["step"], entry["resume_step"]) == (46, 40)
@@ -104,7 +104,7 @@ def check_is_set_aside(stage):
 
 def check_is_kept(stage, failures=0):
     assert len(stage.entries("attempt_failed")) >= failures
-    assert stage.plan.snapshots.restore == SNAPSHOT and not stage.entries("snapshot_not_loaded")
+    assert stage.plan.megatron.restore == SNAPSHOT and not stage.entries("snapshot_not_loaded")
 
 
 @pytest.mark.parametrize("replicas", [1, 3, 6])
@@ -112,11 +112,11 @@ def test_a_hanging_load_tries_both_copies_and_then_the_checkpoint(start, replica
     stage = recovering(start(shape_of(replicas=replicas)))
     for reads_other_copies in False, True, False:
         check_is_kept(stage)
-        assert stage.plan.snapshots.reads_other_copies == reads_other_copies
+        assert stage.plan.megatron.reads_other_copies == reads_other_copies
         load_hangs(stage)
     check_is_set_aside(stage)
     assert stage.entries("snapshot_written") and len(stage.ranks) == 2 * replicas
-    assert banned(stage) == list(stage.plan.snapshots.without) == ["snapshots"]
+    assert banned(stage) == list(stage.plan.megatron.banned_features) == ["snapshots"]
 
 
 @pytest.mark.parametrize(
@@ -131,7 +131,7 @@ def test_the_snapshot_of_an_earlier_start_bans_nothing(start, fail):
     assert not banned(stage)
     stage.run()
     recovering(stage, has_checkpoint=False)
-    assert stage.plan.resume_step == 47 and stage.plan.snapshots.holders
+    assert stage.plan.resume_step == 47 and stage.plan.megatron.holders
 
 
 def test_a_checkpoint_that_torchrun_saved_will_do(start):
@@ -166,7 +166,7 @@ def test_without_a_checkpoint_the_job_writes_its_snapshot_and_halts(start):
     stage = recovering(start(), has_checkpoint=False)
     for _ in range(2):
         load_raises(stage)
-    assert stage.plan.snapshots.saves_first
+    assert stage.plan.megatron.saves_first
     load_raises(stage)
     stage.write_snapshot()
     check_is_kept(stage)
@@ -190,7 +190,7 @@ def test_the_snapshot_stays_in_memory_until_it_is_on_disk(start, is_stopped):
     load_raises(stage)
     stage.write_snapshot("No space left on device")
     stage.wait(5)
-    assert stage.plan.snapshots.restore == SNAPSHOT
+    assert stage.plan.megatron.restore == SNAPSHOT
     if is_stopped:
         stage.handle(StopRequested("a user asked", save=True, by_user=True))
     stage.write_snapshot()

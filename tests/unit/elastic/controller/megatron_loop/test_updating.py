@@ -47,7 +47,7 @@ def on_trial(stage, id="a", shape=None, step=5):
     stage.successors, memory = successors, {n: dict(each) for n, each in stage.memory.items()}
     stage.run()
     stage.memory.update(memory)
-    assert (stage.plan.snapshots.trial, stage.plan.resume_step) == (update, step + 1)
+    assert (stage.plan.megatron.trial, stage.plan.resume_step) == (update, step + 1)
     return update
 
 
@@ -63,7 +63,7 @@ def test_an_update_is_applied_with_its_first_commit_and_outlasts_a_failure(start
     assert [(each["id"], each["step"]) for each in stage.entries("update_applied")] == [("a", 6)]
     stage.replace(stage.kill(GPU, starting=True))
     stage.answer()
-    assert (stage.plan.snapshots.update, stage.plan.snapshots.trial) == (update, None)
+    assert (stage.plan.megatron.update, stage.plan.megatron.trial) == (update, None)
     assert sum(stage.plan.batch_split) == 24
     assert outcomes(stage) == {("a", "update_applied")}
 
@@ -74,7 +74,7 @@ def test_a_complete_snapshot_applies_it_even_if_nobody_reported_that(start):
     stage.snapshot(8)
     stage.replace(stage.kill(GPU, starting=True))
     stage.answer()
-    assert (stage.plan.snapshots.update, stage.plan.resume_step) == (update, 9)
+    assert (stage.plan.megatron.update, stage.plan.resume_step) == (update, 9)
     assert outcomes(stage) == {("a", "update_applied")}
 
 
@@ -104,7 +104,7 @@ def test_a_failure_in_the_trial_returns_to_the_old_command_and_state(start, fail
         on_trial(stage, id, shape_of(batch=24))
         fails(stage)
         plan = stage.plan
-        assert (plan.snapshots.command, plan.snapshots.restore) == (None, SnapshotId(loaded, 5))
+        assert (plan.megatron.command, plan.megatron.restore) == (None, SnapshotId(loaded, 5))
         assert sum(plan.batch_split) == 12
         assert reason in stage.entries("update_reverted")[-1]["reason"]
         stage.run()
@@ -128,9 +128,9 @@ def test_trials_that_crash_quarantine_no_gpu():
 def test_an_update_allows_and_forbids_guests(start):
     stage = start(shape_of(why_no_guests="megatron.damaged_replicas is drop"))
     on_trial(stage, shape=shape_of())
-    assert stage.plan.snapshots.why_no_guests == ""
+    assert stage.plan.megatron.why_no_guests == ""
     raises(stage)
-    assert stage.plan.snapshots.why_no_guests == "megatron.damaged_replicas is drop"
+    assert stage.plan.megatron.why_no_guests == "megatron.damaged_replicas is drop"
 
 
 def test_a_second_update_returns_to_the_first(start):
@@ -142,7 +142,7 @@ def test_a_second_update_returns_to_the_first(start):
     stage.successors = False
     stage.answer()
     stage.raises(9, 0)
-    assert stage.plan.snapshots.command == first
+    assert stage.plan.megatron.command == first
 
 
 def test_a_failure_in_the_pause_postpones_the_trial():
@@ -150,11 +150,11 @@ def test_a_failure_in_the_pause_postpones_the_trial():
     stage.commit(4)
     update = ask(stage)
     crashes(stage)
-    assert stage.plan.snapshots.trial is None
+    assert stage.plan.megatron.trial is None
     stage.run()
     stage.wait()
     stage.answer()
-    assert stage.plan.snapshots.trial == update
+    assert stage.plan.megatron.trial == update
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_the_tolerance_that_a_plan_suggests_gives_the_promised_throughput():
 
     shape = replace(shape, batch_tolerance=0.18)
     plan = Cluster(shape, 2).plan(0)
-    assert (plan.batch_split, plan.snapshots.deferred) == ((4,) * 15, 4)
+    assert (plan.batch_split, plan.megatron.deferred) == ((4,) * 15, 4)
     assert plan.throughput == running_step(shape, plan).throughput == pytest.approx(15 / 16)
     assert plan.reason.endswith("or 5 to catch up, for steps of 60 or 75 samples instead of 64")
     assert "steps of 60 or 75 samples instead of 64, at 94%" in after_a_loss(

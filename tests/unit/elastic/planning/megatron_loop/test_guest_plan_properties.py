@@ -72,9 +72,9 @@ def check_guests(shape, plan):
 
 def check_batch(shape, plan):
     context, samples = shape.megatron.context, dict(zip(plan.rows, plan.batch_split, strict=True))
-    deferred = plan.snapshots.deferred * shape.micro_batch_size
+    deferred = plan.megatron.deferred * shape.micro_batch_size
     assert sum(plan.batch_split) + deferred == shape.global_batch_size
-    for change in deferred, plan.snapshots.caught_up * shape.micro_batch_size:
+    for change in deferred, plan.megatron.caught_up * shape.micro_batch_size:
         assert 0 <= change <= shape.batch_tolerance * shape.global_batch_size + 1e-9
         assert bool(change) == bool(deferred)
     assert running_step(shape, plan).throughput == pytest.approx(plan.throughput)

@@ -125,7 +125,7 @@ def test_a_plan_says_why_it_drops_a_replica(shape, changes, why, is_lasting):
     assert (plan.action, plan.guests) == (Action.DROP_REPLICA, ())
     assert f"reduced TP is not used: {why}" in plan.reason
     assert why in alternative(plan, Action.REDUCE_TP).why_not
-    assert plan.snapshots.why_no_guests == (why if is_lasting else "")
+    assert plan.megatron.why_no_guests == (why if is_lasting else "")
 
 
 def test_idle_survivors_are_wanted_only_while_guests_are_allowed():

@@ -108,7 +108,7 @@ def test_buddies_form_one_ring_and_are_in_other_racks_where_that_is_possible(rac
 
 
 def test_a_single_node_has_no_buddy():
-    assert Cluster(shape_of(), per_node=6, spares=2).plans[1].snapshots.buddies == {}
+    assert Cluster(shape_of(), per_node=6, spares=2).plans[1].megatron.buddies == {}
 
 
 def test_the_committed_snapshot_is_kept_beside_a_newer_one_that_lacks_copies():

@@ -98,7 +98,7 @@ def test_recomputation_makes_room_for_what_would_not_fit(free, words):
     assert re.search(words, plan.reason)
     allocatable, *peaks = allocations(shape, plan)
     assert max(peaks) <= allocatable
-    assert not cluster.plan().snapshots.recomputed
+    assert not cluster.plan().megatron.recomputed
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_a_reading_with_recomputation_does_not_show_that_the_job_fits_without():
     again = Cluster(shape.with_megatron(memory=profile_of(shape, plan, reading)), per_node=8).plan(
         0
     )
-    assert again.snapshots.recomputed == plan.snapshots.recomputed == (True, 0)
+    assert again.megatron.recomputed == plan.megatron.recomputed == (True, 0)
 
 
 def test_the_dry_run_warns_unless_spares_keep_the_layout():

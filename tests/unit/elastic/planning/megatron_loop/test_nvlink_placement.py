@@ -179,5 +179,5 @@ def test_buddies_are_in_other_domains_and_racks_where_that_is_possible(domains, 
 
 
 def test_a_plan_takes_buddies_from_another_domain():
-    buddies = Cluster(job(2, 4, "aabb")).plans[1].snapshots.buddies
+    buddies = Cluster(job(2, 4, "aabb")).plans[1].megatron.buddies
     assert all(node // 2 != buddy // 2 for node, buddy in buddies.items())

@@ -20,7 +20,7 @@ LARGER = Deferral(TwoSizes(8, 7))
 def test_it_keeps_its_sizes_while_later_steps_have_the_global_batch():
     plan = Cluster(SHAPE, per_node=8).plans[1]
     repeats = repeating(plan, LARGER, plan.resume_step)
-    assert list(map(Deferral.of(repeats.snapshots).at, (0, 1))) == [(8, 7), (0, 0)]
+    assert list(map(Deferral.of(repeats.megatron).at, (0, 1))) == [(8, 7), (0, 0)]
     assert running_step(SHAPE, repeats) == running_step(SHAPE, plan)
 
 
